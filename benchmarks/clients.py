@@ -64,10 +64,6 @@ class Coordlib:
         lock.acquire()
         lock.release(wait=False)
 
-    def lock_again(self, _: int) -> None:
-        with self._cluster.lock("again", keep=True):
-            pass
-
     def watch(self, on_change: Callable[[Any], None]) -> None:
         """Call a function with each new value of the first key."""
         self._watch = self._map.watch(_key(0), on_change=lambda change: on_change(change.value))
@@ -145,9 +141,6 @@ class Etcd:
         self._kv.DeleteRange(self._rpc.DeleteRangeRequest(key=key))
 
     lock_without_wait = lock
-
-    def lock_again(self, number: int) -> None:
-        self.lock(number, "again")
 
     def watch(self, on_change: Callable[[bytes], None]) -> None:
         """See `Coordlib.watch`."""

@@ -221,9 +221,6 @@ MEASUREMENTS: Final = {
     "lock-no-wait": Measurement(
         ["Lock; only etcd waits for the unlock"], _calls(loads.in_loop, "lock_without_wait"), 1
     ),
-    "lock-kept": Measurement(
-        ["The same lock again; coordlib has keep=True"], _calls(loads.in_loop, "lock_again"), 0.3
-    ),
     "tasks": Measurement(["64 puts in flight, asyncio"], _calls(loads.in_tasks, "put", 64), unit="/s"),
     "threads": Measurement(["64 puts in flight, threads"], _calls(loads.in_threads, "put", 64), unit="/s"),
     "watch": Measurement(["From a put to its watcher"], _watch),

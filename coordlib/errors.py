@@ -9,7 +9,7 @@
     ├─ DefiniteError              did not happen and will not
     │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted · EventDamaged
-    │  ├─ LockTimeout · LockCancelled · StaleGrant · NotHolder · UpgradeConflict
+    │  ├─ LockTimeout · LockCancelled · StaleGrant · NotHolder
     │  ├─ SessionExpired · IdLeaseExpired · IdOverflow
     │  └─ ServiceUnreachable · TransactionAborted > TransactionConflict
     ├─ IndeterminateError         may have happened, or may still happen
@@ -80,7 +80,6 @@ __all__ = [
     "TransactionConflict",
     "TransactionOutcomeUnknown",
     "TransportNotFound",
-    "UpgradeConflict",
     "UpgradeNeeded",
     "UsageError",
     "ValueUnreadable",
@@ -280,12 +279,6 @@ class LockCancelled(DefiniteError):
     """`cancel()` ended the wait for a lock. The request was withdrawn, so it will not be granted later."""
 
     code = "lock-cancelled"
-
-
-class UpgradeConflict(DefiniteError):
-    """Another reader already waits to become the writer. Release the read lock, and begin again."""
-
-    code = "upgrade-conflict"
 
 
 class LockLost(CoordError):

@@ -14,8 +14,9 @@ from coordlib.api.consumers.projections import AsyncProjection, Projection
 from coordlib.api.core.base import Revision, Token
 from coordlib.api.ids import AsyncIds, Ids
 from coordlib.api.locks.grants import Grant, GrantState
+from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
-from coordlib.api.locks.lock import AsyncLock, Contender, Lock, LockInfo
+from coordlib.api.locks.lock import AsyncLock, Lock
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
@@ -30,8 +31,9 @@ from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates
 from coordlib.api.streams.stream import Appended, AsyncStream, Event, Stream
 from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
+from coordlib.api.transactions.initiator import TransactionOptions
 from coordlib.api.transactions.services import AsyncService, Service
-from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, TransactionOptions
+from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 
 __all__ = [
     "Aggregates",

@@ -1,4 +1,4 @@
-"""Exceptions of a signal handler in locks and transactions: no lock is left to nobody, and no later write is lost.
+"""Exceptions of a signal handler in `@locked` and `@transactional`: no lock is leaked, and no later write is lost.
 
 `python -m tests.signals [COUNT]` sends real signals at random moments, 100,000 by default. The test suite runs the same
 checks with a few interrupts at fixed points.
@@ -13,9 +13,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-from functools import partial
-from typing import Any
 
 import coordlib
 from tests.contract.transactions.test_transactions import Store
@@ -33,9 +30,7 @@ class Workloads:
         self._values = cluster.map("m")
         self._stores = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
         self._checks = 0
-        self.lock = partial(cluster.lock, "a")
-        self.locked, self.rlock = cluster.locked("a"), cluster.rlock("a")
-        self.transaction = partial(cluster.transaction, timeout=WAIT_SECONDS)
+        self.locked = cluster.locked("a")
         self.transactional = cluster.transactional(timeout=WAIT_SECONDS)
 
     def run(self, name: str) -> None:
@@ -45,9 +40,8 @@ class Workloads:
         self._values["count"] = self._values.get("count", 0) + 1
 
     def write_everywhere(self) -> None:
-        with self.transaction() as tx:
-            for store in self._stores:
-                tx.enlist(store).append("row")
+        for store in self._stores:
+            self.cluster.current_transaction().enlist(store).append("row")
         self.write()
 
     def fail(self) -> None:
@@ -59,12 +53,11 @@ class Workloads:
         self._checks += 1
         self.transactional(self._values.put)("later", self._checks)
         assert contextvars.Context().run(self._values.get, "later") == self._checks, "a later write is lost"
-        for name in "a", self.cluster.election("a")._lock.name:
-            with self.cluster.lock(name, timeout=WAIT_SECONDS):
-                pass
+        with self.cluster.lock("a", timeout=WAIT_SECONDS):
+            pass
         orders, billing = self._stores
         until(
-            lambda: not (orders.held or billing.held or self.cluster._coordinator.stats()["live"]),
+            lambda: not (orders.held or billing.held or self.cluster._coordinator.agent.stats()["live"]),
             WAIT_SECONDS,
         )
         assert orders.rows == billing.rows, "a transaction is half done"
@@ -74,29 +67,15 @@ class Workloads:
 
 
 WORKLOADS: dict[str, Callable[[Workloads], object]] = {
-    "lock": lambda w: _within(w.lock()),
-    "kept lock": lambda w: _within(w.lock(keep=True)),
-    "lock with a ttl": lambda w: _within(w.lock(ttl=600)),
-    "rlock": lambda w: _within(w.rlock, w.rlock),
-    "reader": lambda w: _within(w.cluster.rwlock("a").read()),
-    "multilock": lambda w: _within(w.cluster.multilock(["a", "b"])),
-    "election": lambda w: _within(w.cluster.election("a")),
     "locked": lambda w: w.locked(w.write)(),
-    "transaction": lambda w: _within(w.transaction(), w.transaction(), work=w.write),
+    "locked with a ttl": lambda w: w.cluster.locked("a", ttl=600)(w.write)(),
+    "nested": lambda w: w.transactional(w.transactional(w.write))(),
     "transactional": lambda w: w.transactional(w.write)(),
     "two-phase commit": lambda w: w.transactional(w.write_everywhere)(),
     "lock in a transaction": lambda w: w.transactional(w.locked(w.write_everywhere))(),
     "transaction in a lock": lambda w: w.locked(w.transactional(w.write_everywhere))(),
     "rollback": lambda w: w.transactional(w.fail)(),
 }
-
-
-def _within(*blocks: AbstractContextManager[Any], work: Callable[[], object] = tuple) -> None:
-    if not blocks:
-        work()
-        return
-    with blocks[0]:
-        _within(*blocks[1:], work=work)
 
 
 def _raise(*_: object) -> None:

@@ -88,6 +88,6 @@ def test_the_operations_work_in_etcd() -> None:
         client.call(loads.put_times, 1)
         assert watcher.call(loads.Watcher.delays, 1)
         watcher.kill()  # the next values are no times
-        for operation in ("put", "get", "mint", "lock", "lock_again"):
+        for operation in ("put", "get", "mint", "lock"):
             assert client.call(loads.in_threads, operation, 1, 0)
         assert in_asyncio.call(loads.paced, "locked_put", 0)

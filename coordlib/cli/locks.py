@@ -8,6 +8,7 @@ import re
 
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.lock import Lock
+from coordlib.api.locks.spec import lock_spec
 from coordlib.cli.client import Client, format_table
 from coordlib.errors import UsageError
 from coordlib.machine.locks import Locks
@@ -44,9 +45,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _lock(client: Client, name: str) -> Lock:
     """The lock of an election or a projection is on the shard of that one's name."""
-    return Lock(
-        shard_for(client.cluster._node, re.sub(r"^coordlib\.(election|projection)\.", "", name)), name
-    )
+    shard = shard_for(client.cluster._node, re.sub(r"^coordlib\.(election|projection)\.", "", name))
+    return Lock(lock_spec(shard, name))
 
 
 def _list(client: Client) -> list[dict[str, object]]:

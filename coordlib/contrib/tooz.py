@@ -17,6 +17,7 @@ from tooz.coordination import Capabilities, Characteristics, CoordAsyncResult
 
 import coordlib
 import coordlib.types
+from coordlib.api.locks.spec import lock_spec
 from coordlib.contrib.common import short
 
 __all__ = ["Driver", "ToozLock"]
@@ -164,9 +165,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         return self.cluster.map("tooz.groups")
 
     def _lock_of(self, group_id: bytes) -> coordlib.Lock:
-        return coordlib.Lock(
-            self._created._node, _name("group", group_id)
-        )  # on the shard of the map that it guards
+        shard = self._created._node  # that of the map which it guards
+        return coordlib.Lock(lock_spec(shard, _name("group", group_id)))
 
     def _group(self, group_id: bytes) -> coordlib.types.Group:
         return self._joined.get(_text(group_id)) or self.cluster.group(_name("group", group_id))

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.write_buffer import innermost
+from coordlib.api.core.scope import innermost_scope
 from coordlib.api.transactions.exports import (
     AsyncCalleeTransaction,
     CalleeTransaction,
@@ -74,12 +74,12 @@ class Origins:
 
     def export(self, method: str, url: str) -> ExportedCall | None:
         """Export the caller's transaction for a request. None: there is none, or the origin is not listed."""
-        found = innermost() if _origin_of(url) in self._origins else None
+        found = innermost_scope() if _origin_of(url) in self._origins else None
         return None if found is None else found.node.run(export_gen(found, _name_of(method, url)))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
         """`export`, for tasks."""
-        found = innermost() if _origin_of(url) in self._origins else None
+        found = innermost_scope() if _origin_of(url) in self._origins else None
         return None if found is None else await found.node.arun(export_gen(found, _name_of(method, url)))
 
 
@@ -139,7 +139,7 @@ def note_response(
 ) -> None:
     """Let the application's response count for the vote. `votes` are those that it has already, which the new one replaces."""
     for vote in votes:
-        transaction._include(vote)
+        transaction.include_vote(vote)
     if status >= HTTPStatus.BAD_REQUEST:
         transaction.fail(f"it answered with status {status}")
 
@@ -189,7 +189,7 @@ class ASGIMiddleware:
                 if not has_started:
                     transaction.fail("it sent no response")
         except Exception:
-            if not has_started and transaction._vote:
+            if not has_started and transaction.has_voted:
                 await MiddlewareResponse.failure(transaction.vote).send(send)
             raise
         return None
@@ -228,7 +228,7 @@ class WSGIMiddleware:
                 note_response(transaction, int(response.status[:3]), response.votes)
         except BaseException as error:
             response.close()
-            if not isinstance(error, Exception) or not transaction._vote:
+            if not isinstance(error, Exception) or not transaction.has_voted:
                 raise
             # The server's own error page would have no vote.
             log.exception("the application raised", extra={"event": "service.raised"})

@@ -9,7 +9,7 @@ __all__ = [
     "Applied",
     "Effect",
     "EventsAppended",
-    "LockDemanded",
+    "LockBroken",
     "LockGranted",
     "LockWithdrawn",
     "MembersChanged",
@@ -27,13 +27,12 @@ class LockGranted(NamedTuple):
     token: int
 
 
-class LockDemanded(NamedTuple):
-    """The holder of a lock is to give it back."""
+class LockBroken(NamedTuple):
+    """The holder of a lock must stop relying on it, and release it."""
 
     session: int
     sequence: int
     token: int
-    demand: int  # a `locks.Demand`
 
 
 class LockWithdrawn(NamedTuple):
@@ -65,13 +64,7 @@ class EventsAppended(NamedTuple):
 
 
 Effect: TypeAlias = (
-    LockGranted
-    | LockDemanded
-    | LockWithdrawn
-    | SessionOpened
-    | SessionEnded
-    | MembersChanged
-    | EventsAppended
+    LockGranted | LockBroken | LockWithdrawn | SessionOpened | SessionEnded | MembersChanged | EventsAppended
 )
 
 

@@ -7,7 +7,7 @@ One rule makes every kind of lock. An acquisition says how many holders it permi
 writer, n for a semaphore, `SHARED` for a reader. It is granted when it is the first waiter of each of its locks, and when
 it and all holders permit one more. All queues are in the order of the log, so waiters never block each other in a circle.
 
-Invariants: a lock has no more holders than each of them permits, apart from `Terms.beside`. An acquisition holds all of
+Invariants: a lock has no more holders than each of them permits. An acquisition holds all of
 its locks or none. Tokens rise strictly over all grants of all locks, also when a lock is deleted and created again, and over
 snapshots, because one replicated counter gives them all. Only a session that is alive is granted a lock (etcd #11456).
 A release names its acquisition, so that a late one never frees another (etcd #22082).
@@ -22,35 +22,31 @@ from bisect import bisect_left, insort
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import decode, encode
-from coordlib.errors import StaleGrant, UpgradeConflict, UsageError, invariant
+from coordlib.errors import StaleGrant, UsageError, invariant
 from coordlib.machine.commands import (
     UINT_MAX,
     Name,
     Reply,
     Text,
     Uint,
-    check_uint,
     command,
     condition,
-    malformed,
     query,
     write,
 )
-from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn
+from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
-from coordlib.machine.limits import Limits, exceeded
+from coordlib.machine.limits import exceeded
 from coordlib.machine.table import BytesTable, Table
 
 __all__ = [
     "DELAY_MS_MAX",
     "NAMES_MAX",
     "SHARED",
-    "TOKENS_MAX",
     "AcquisitionState",
-    "Demand",
     "LockState",
     "Locks",
     "Terms",
@@ -58,11 +54,10 @@ __all__ = [
 
 GRANTS_BITS = 48  # at a million grants a second: 8.9 years
 
-# Disk: the next five decide the outcome of commands.
+# Disk: the next four decide the outcome of commands.
 SHARED: Final = (1 << 32) - 1
 NAMES_MAX: Final = 256
 DELAY_MS_MAX: Final = 3_600_000
-TOKENS_MAX: Final = 65_536
 _DELAYS_ENDED_MAX: Final = 256  # by one command
 _UNTIL_UNPINNED: Final = UINT_MAX
 
@@ -78,14 +73,6 @@ class AcquisitionState:
     NONE = "none"
 
 
-class Demand:
-    """What the cluster wants of a holder. It only rises."""
-
-    NONE = 0
-    RECALL = 1  # release the lock after its present use: another acquisition wants it
-    BREAK = 2  # stop relying on the lock, and release it now
-
-
 class Terms(NamedTuple):
     """
     What an acquisition asks for. The defaults are those of a plain lock.
@@ -93,25 +80,20 @@ class Terms(NamedTuple):
     Attributes:
         permits: How many holders it permits, itself included.
         delay_ms: If its session expires, it goes on blocking others for this time. Source: Chubby §2.4 (lock-delay).
-        beside: The sequence of a holder of the same session, or 0. That one does not count against it, and it goes before
-            all waiters. So a reader becomes the writer, and the writer a reader.
-        tokens: How many consecutive tokens it gets. With more than one, its process keeps the lock between uses.
     """
 
     permits: int = 1
     delay_ms: int = 0
-    beside: int = 0
-    tokens: int = 1
 
 
 _PLAIN: Final = Terms()
 
 
-class Acquisition:
+class AcquisitionRecord:
     """One object, shared by all of its locks. Changed only by `Locks`."""
 
     __slots__ = (
-        "demand",
+        "is_broken",
         "names",
         "pins",
         "sequence",
@@ -127,22 +109,22 @@ class Acquisition:
         self.sequence = sequence
         self.names = tuple(names)  # sorted. The garbage collector does not track a tuple of bytes
         self.terms = terms
-        self.token = 0  # the first one; 0: it waits
+        self.token = 0  # 0 while it waits
         self.since_ms = 0
-        self.demand = Demand.NONE
+        self.is_broken = False  # its process has been asked to stop relying on the lock and to release it
         self.until_ms = 0  # it has ended, and blocks others until then: see `state`. 0: it has not ended
         self.pins = 0  # derived: the number of branches that pin it
 
     @property
     def state(self) -> str:
-        """Of a holder, for people. Only its process knows whether a lock that it keeps is in use."""
+        """The state of a holder, as listings show it."""
         if self.until_ms:
             return "finishing" if self.until_ms == _UNTIL_UNPINNED else "delayed"
-        return "broken" if self.demand == Demand.BREAK else "keeping" if self.terms.tokens > 1 else "holding"
+        return "broken" if self.is_broken else "holding"
 
 
 # Stays empty. Most locks never have a waiter, and each object makes a garbage collection longer.
-_NO_WAITERS: Final[OrderedDict[Acquisition, None]] = OrderedDict()
+_NO_WAITERS: Final[OrderedDict[AcquisitionRecord, None]] = OrderedDict()
 
 
 class LockState:
@@ -152,29 +134,25 @@ class LockState:
 
     def __init__(self) -> None:
         # No plain dicts: finding their first item takes longer with every item that was removed before it.
-        self.holders: OrderedDict[int, Acquisition] = OrderedDict()  # by token, oldest first
+        self.holders: OrderedDict[int, AcquisitionRecord] = OrderedDict()  # by token, oldest first
         self.waiters = _NO_WAITERS  # first come first
         self.permits: dict[int, int] = {}  # derived: permits -> number of holders with them
 
     @property
-    def holder(self) -> Acquisition | None:
+    def holder(self) -> AcquisitionRecord | None:
         """The oldest one."""
         return next(iter(self.holders.values()), None)
 
     @property
-    def waiter(self) -> Acquisition | None:
+    def waiter(self) -> AcquisitionRecord | None:
         """The first one."""
         return next(iter(self.waiters), None)
 
-    def has_room(self, permits: int, ignored: Acquisition | None = None) -> bool:
-        """Whether a newcomer with these permits, and all holders but the ignored one, permit one more."""
-        if ignored is not None:
-            # An upgrade permits no other holder. In a downgrade all other holders are readers.
-            return len(self.holders) - 1 < permits
-        limit = min([permits, *self.permits])
-        return len(self.holders) < limit
+    def has_room(self, permits: int) -> bool:
+        """Return True if a newcomer with these permits, and every holder, permit one more holder."""
+        return len(self.holders) < min([permits, *self.permits])
 
-    def add(self, acquisition: Acquisition) -> None:
+    def add(self, acquisition: AcquisitionRecord) -> None:
         if acquisition.token:
             permits = acquisition.terms.permits
             self.holders[acquisition.token] = acquisition
@@ -183,7 +161,7 @@ class LockState:
             self.waiters = self.waiters or OrderedDict()
             self.waiters[acquisition] = None
 
-    def remove(self, acquisition: Acquisition) -> None:
+    def remove(self, acquisition: AcquisitionRecord) -> None:
         if acquisition.token:
             permits = acquisition.terms.permits
             del self.holders[acquisition.token]
@@ -208,22 +186,13 @@ def _freeze(lock: LockState) -> bytes:
             each.sequence,
             each.token,
             each.since_ms,
-            each.demand,
+            each.is_broken,
             each.until_ms,
             *each.terms,
         )
         for each in everyone
     ]
     return encode(rows)
-
-
-def _check_epoch(value: Any, limits: Limits) -> None:
-    check_uint(value, limits)
-    if value >= 1 << 15:
-        raise malformed("a restore epoch has 15 bits")
-
-
-Epoch: TypeAlias = Annotated[int, _check_epoch]
 
 
 class Locks(Kind):
@@ -237,7 +206,7 @@ class Locks(Kind):
         self.table = _LockTable(context, _freeze)
         self.pins = BytesTable(context)  # gtid and branch -> gtid, resource, node, branch, acquisitions
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
-        self._by_session: dict[int, dict[int, Acquisition]] = {}
+        self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
         self.seized: list[list[int]] = []  # session, sequence, token: taken by force, and not released yet
         self.acquisitions = 0  # each counts once for each of its locks
@@ -252,7 +221,7 @@ class Locks(Kind):
         """
         Take a lock, or wait for it. The acquisition is known by the session and sequence of this command.
 
-        Reply: is granted, token, place in the queue. A refusal has place 1 if only kept locks are in its way.
+        Reply: is granted, token, place in the queue.
         """
         return self._enter([lock], wait, _PLAIN)
 
@@ -261,31 +230,10 @@ class Locks(Kind):
         self._admit([lock], wait, _PLAIN)
 
     @command(19)
-    def claim(
-        self,
-        locks: Sequence[Name],
-        wait: bool = True,
-        permits: Uint = 1,
-        delay_ms: Uint = 0,
-        beside: Uint = 0,
-        tokens: Uint = 1,
-    ) -> Reply:
+    def claim(self, locks: Sequence[Name], wait: bool = True, permits: Uint = 1, delay_ms: Uint = 0) -> Reply:
         """`acquire` for all of these locks or none, with `Terms`."""
-        terms = Terms(permits, delay_ms, beside, tokens)
+        terms = Terms(permits, delay_ms)
         _check_terms(locks, terms)
-        if beside:
-            base = self._find(locks[0], self.context.session, beside)
-            if base is None or not base.token or base.until_ms or base.demand == Demand.BREAK:
-                raise StaleGrant("the grant to upgrade or downgrade has ended", lock=locks[0])
-            if {permits, base.terms.permits} != {1, SHARED}:
-                raise UsageError("only a reader can be upgraded, and only the writer can be downgraded")
-            first = self._lock(locks[0]).waiter
-            if permits == 1 and first is not None and first.terms.beside:
-                raise UpgradeConflict(
-                    "another reader waits to upgrade this lock, so both would wait for ever. Release the read lock, "
-                    "and begin again",
-                    lock=locks[0],
-                )
         return self._enter(sorted(locks), wait, terms)
 
     @claim.before_append
@@ -301,7 +249,7 @@ class Locks(Kind):
             lock = self.table.get(name)
             if lock is not None:
                 waiting = max(waiting, len(lock.waiters))
-                if (lock.waiters and not terms.beside) or not self._fits(name, lock, session, terms):
+                if lock.waiters or not lock.has_room(terms.permits):
                     is_free = False
         if not is_free:
             if not wait:
@@ -317,13 +265,10 @@ class Locks(Kind):
 
     def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> Reply:
         is_free = self._admit(names, wait, terms)
-        if not is_free:
-            for name in names:
-                self._recall(name)
-            if not wait:
-                return False, 0, 1 if self._obstacles(names, terms.permits)[1] else 0
+        if not (is_free or wait):
+            return False, 0, 0
         session, sequence = self.context.session, self.context.sequence
-        new = Acquisition(session, sequence, names, terms)
+        new = AcquisitionRecord(session, sequence, names, terms)
         self._by_session.setdefault(session, {})[sequence] = new
         self.acquisitions += len(names)
         if is_free:
@@ -337,8 +282,7 @@ class Locks(Kind):
                 self.table.touch(name)
             lock.add(new)
             if not is_free:
-                lock.waiters.move_to_end(new, last=not terms.beside)
-                place = 1 if terms.beside else max(place, len(lock.waiters))
+                place = max(place, len(lock.waiters))
         return is_free, new.token, place
 
     @command(17)
@@ -378,7 +322,7 @@ class Locks(Kind):
         holders = self._holders(lock)
         self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
         for holder in holders:
-            self._demand(holder, Demand.BREAK)
+            self._break(holder)
             holder.pins = 0
         self._evict(holders)
         return (True, holders[0].token) if holders else (False, 0)
@@ -392,15 +336,9 @@ class Locks(Kind):
         """
         holders = self._holders(lock)
         for holder in holders:
-            self._demand(holder, Demand.BREAK)
+            self._break(holder)
         self._evict([holder for holder in holders if holder.until_ms])
         return (holders[-1].token if holders else 0,)
-
-    @command(23)
-    def recall(self, lock: Name) -> Reply:
-        """If a process keeps this lock, ask it to give the lock back."""
-        self._recall(lock)
-        return ()
 
     @command(21, is_internal=True)
     def tidy(self) -> Reply:
@@ -413,15 +351,8 @@ class Locks(Kind):
         """The elapsed time from which `tidy` has something to do."""
         return self._delayed[0][0] if self._delayed else None
 
-    @command(9, is_internal=True)
-    def begin_epoch(self, epoch: Epoch) -> Reply:
-        """After a restore from a backup: tokens rise above all tokens of the lost history. No command of ours sends it yet."""
-        # It may be proposed twice, or late: an epoch never goes back.
-        self.epoch = max(self.epoch, epoch)
-        return ()
-
     def end_sessions(self, sessions: list[int]) -> None:
-        ended: list[Acquisition] = []
+        ended: list[AcquisitionRecord] = []
         self.seized = [each for each in self.seized if each[0] not in sessions]
         for session in sessions:
             has_expired = session != self.context.session  # otherwise its own command ends it
@@ -436,7 +367,7 @@ class Locks(Kind):
 
     # --- for commands of other kinds ----------------------------------------------------------------------
 
-    def check_guard(self, lock: bytes, token: int) -> Acquisition:
+    def check_guard(self, lock: bytes, token: int) -> AcquisitionRecord:
         """
         Refuse a command whose guard does not hold. Returns the holder.
 
@@ -445,7 +376,7 @@ class Locks(Kind):
         """
         held = self.table.get(lock)
         holder = None if held is None else held.holders.get(token) or held.holder
-        if holder is None or holder.until_ms or not 0 <= token - holder.token < holder.terms.tokens:
+        if holder is None or holder.until_ms or holder.token != token:
             present = 0 if holder is None or holder.until_ms else holder.token
             raise StaleGrant(
                 f"token {token} is not that of the lock's holder ({present or 'nobody'}): refused",
@@ -476,7 +407,7 @@ class Locks(Kind):
             if each.until_ms == _UNTIL_UNPINNED and self._end(each):
                 self._pass_on(each.names)
 
-    def _pinned_by(self, record: bytes) -> list[Acquisition]:
+    def _pinned_by(self, record: bytes) -> list[AcquisitionRecord]:
         """The acquisitions in a record of `pins`, without those that were seized."""
         found = [self._by_session.get(session, {}).get(sequence) for session, sequence in decode(record)[-1]]
         return [each for each in found if each is not None]
@@ -534,9 +465,7 @@ class Locks(Kind):
             if len(rows) == limit:
                 return rows, True
             if held.holder is not None:
-                session, owner, token, since_ms = self._row(held.holder)
-                shown = f"{owner} (keeping)" if held.holder.state == "keeping" else owner
-                rows.append((name, session, shown, token, since_ms, len(held.waiters)))
+                rows.append((name, *self._row(held.holder), len(held.waiters)))
         return rows, False
 
     @query(19)
@@ -556,21 +485,9 @@ class Locks(Kind):
 
     @query(20)
     def is_taken(self, locks: Sequence[Name], permits: Uint) -> Reply:
-        """
-        Reply: would an acquisition with these permits have to wait; [[lock, token], ...] of the kept locks in its way, if
-        nothing else is.
-        """
-        return self._obstacles(locks, permits)
-
-    def _obstacles(self, names: Sequence[bytes], permits: int) -> tuple[bool, list[tuple[bytes, int]]]:
-        kept = []
-        for name in names:
-            lock = self.table.get(name)
-            if lock is not None and (lock.waiters or not lock.has_room(permits)):
-                if lock.waiters or lock.holder is None or lock.holder.state != "keeping":
-                    return True, []
-                kept.append((name, lock.holder.token))
-        return bool(kept), kept
+        """Reply: whether an acquisition with these permits would have to wait."""
+        found = [self.table.get(name) for name in locks]
+        return (any(lock.waiters or not lock.has_room(permits) for lock in found if lock is not None),)
 
     @query(22)
     def pinning(self, resources: Sequence[Text]) -> Reply:
@@ -582,17 +499,13 @@ class Locks(Kind):
         context = self.context
         return context.now_ms if context.leader_clock is None else context.leader_clock()
 
-    def demands(self, session: int) -> list[LockDemanded]:
-        """For the leader, which repeats them: the demands that a session has not met yet."""
+    def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
+        """Return the breaks that a session has not confirmed by a release. The leader repeats their notices."""
         mine = self._by_session.get(session, {}).values()
-        held = [LockDemanded(session, each.sequence, each.token, each.demand) for each in mine if each.demand]
-        return held + [
-            LockDemanded(who, sequence, token, Demand.BREAK)
-            for who, sequence, token in self.seized
-            if who == session
-        ]
+        held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
+        return held + [LockBroken(*row) for row in self.seized if row[0] == session]
 
-    def _row(self, each: Acquisition) -> tuple[int, str, int, int]:
+    def _row(self, each: AcquisitionRecord) -> tuple[int, str, int, int]:
         return each.session, self.context.owner_of(each.session), each.token, each.since_ms
 
     # --- state --------------------------------------------------------------------------------------------
@@ -604,12 +517,13 @@ class Locks(Kind):
                 pinned.pins += 1
             return
         lock = LockState()
-        for session, sequence, token, since_ms, demand, until_ms, *terms in decode(record):
+        for session, sequence, token, since_ms, is_broken, until_ms, *terms in decode(record):
             mine = self._by_session.setdefault(session, {})
             each = mine.get(sequence)
             if each is None:
-                each = mine[sequence] = Acquisition(session, sequence, [], Terms(*terms))
-                each.token, each.since_ms, each.demand, each.until_ms = token, since_ms, demand, until_ms
+                each = mine[sequence] = AcquisitionRecord(session, sequence, [], Terms(*terms))
+                each.token, each.since_ms = token, since_ms
+                each.is_broken, each.until_ms = is_broken, until_ms
                 if 0 < until_ms < _UNTIL_UNPINNED:
                     insort(self._delayed, (until_ms, session, sequence))
             each.names += (key,)  # records come in the order of their keys
@@ -624,7 +538,7 @@ class Locks(Kind):
         return {"locks": len(self.table), "acquisitions": self.acquisitions, "grants": self.grants}
 
     def check_invariants(self) -> None:
-        seen: dict[Acquisition, list[bytes]] = {}
+        seen: dict[AcquisitionRecord, list[bytes]] = {}
         for name, lock in self.table.items():
             invariant(bool(lock.holders or lock.waiters), "nobody wants lock %r", name)
             invariant(sum(lock.permits.values()) == len(lock.holders), "permits of lock %r", name)
@@ -657,55 +571,46 @@ class Locks(Kind):
         assert lock is not None  # the caller knows an acquisition of it
         return lock
 
-    def _holders(self, name: bytes) -> list[Acquisition]:
+    def _holders(self, name: bytes) -> list[AcquisitionRecord]:
         lock = self.table.get(name)
         return [] if lock is None else list(lock.holders.values())
 
-    def _find(self, name: bytes, session: int, sequence: int) -> Acquisition | None:
+    def _find(self, name: bytes, session: int, sequence: int) -> AcquisitionRecord | None:
         found = self._by_session.get(session, {}).get(sequence)
         return found if found is not None and name in found.names else None
 
-    def _touch(self, acquisition: Acquisition) -> None:
+    def _touch(self, acquisition: AcquisitionRecord) -> None:
         if self.table.views:
             for name in acquisition.names:
                 self.table.touch(name)
 
-    def _fits(self, name: bytes, lock: LockState, session: int, terms: Terms) -> bool:
-        return lock.has_room(terms.permits, self._find(name, session, terms.beside) if terms.beside else None)
-
-    def _is_due(self, waiter: Acquisition) -> bool:
+    def _is_due(self, waiter: AcquisitionRecord) -> bool:
         for name in waiter.names:
             lock = self._lock(name)
-            if lock.waiter is not waiter or not self._fits(name, lock, waiter.session, waiter.terms):
+            if lock.waiter is not waiter or not lock.has_room(waiter.terms.permits):
                 return False
         return True
 
-    def _give_token(self, acquisition: Acquisition) -> None:
+    def _give_token(self, acquisition: AcquisitionRecord) -> None:
         acquisition.token = self.epoch << GRANTS_BITS | self.grants + 1
         acquisition.since_ms = self.context.now_ms
-        self.grants += acquisition.terms.tokens
+        self.grants += 1
         if self.grants >= 1 << GRANTS_BITS:
             invariant(False, "all tokens are used up: restore with a new epoch")
 
-    def _demand(self, holder: Acquisition, demand: int) -> None:
+    def _break(self, holder: AcquisitionRecord) -> None:
         self._touch(holder)
-        holder.demand = demand
-        self.context.effects.append(LockDemanded(holder.session, holder.sequence, holder.token, demand))
+        holder.is_broken = True
+        self.context.effects.append(LockBroken(holder.session, holder.sequence, holder.token))
 
-    def _recall(self, name: bytes) -> None:
-        lock = self.table.get(name)
-        holder = None if lock is None else lock.holder
-        if holder is not None and holder.state == "keeping" and not holder.demand:
-            self._demand(holder, Demand.RECALL)
-
-    def _end(self, acquisition: Acquisition) -> bool:
+    def _end(self, acquisition: AcquisitionRecord) -> bool:
         """End an acquisition. Returns whether it is gone, as it is unless it is pinned. Then `_pass_on` must follow."""
         session, sequence = acquisition.session, acquisition.sequence
         self._touch(acquisition)
         if 0 < acquisition.until_ms < _UNTIL_UNPINNED:
             del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
         if acquisition.pins:
-            acquisition.until_ms, acquisition.demand = _UNTIL_UNPINNED, Demand.NONE
+            acquisition.until_ms, acquisition.is_broken = _UNTIL_UNPINNED, False
             return False
         for name in acquisition.names:
             self._lock(name).remove(acquisition)
@@ -716,7 +621,7 @@ class Locks(Kind):
         self.acquisitions -= len(acquisition.names)
         return True
 
-    def _evict(self, acquisitions: list[Acquisition]) -> None:
+    def _evict(self, acquisitions: list[AcquisitionRecord]) -> None:
         """End acquisitions that were not released. All of them leave before a lock is granted."""
         for each in acquisitions:
             self._end(each)
@@ -744,16 +649,10 @@ class Locks(Kind):
                     granted.add(waiter)
                 context.effects.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
                 todo += waiter.names  # the next waiters may fit as well
-            else:
-                self._recall(name)
 
 
 def _check_terms(names: Sequence[bytes], terms: Terms) -> None:
     if not 1 <= len(set(names)) == len(names) <= NAMES_MAX:
         raise UsageError(f"an acquisition needs 1 to {NAMES_MAX} different locks")
-    if not (
-        1 <= terms.permits <= SHARED and terms.delay_ms <= DELAY_MS_MAX and 1 <= terms.tokens <= TOKENS_MAX
-    ):
-        raise UsageError("the permits, the delay or the tokens of an acquisition are out of range")
-    if (terms.beside and len(names) > 1) or (terms.tokens > 1 and (terms.permits > 1 or terms.beside)):
-        raise UsageError("only a single lock can be upgraded, and only an exclusive lock can be kept")
+    if not (1 <= terms.permits <= SHARED and terms.delay_ms <= DELAY_MS_MAX):
+        raise UsageError("the permits or the delay of an acquisition are out of range")

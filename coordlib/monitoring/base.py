@@ -24,15 +24,16 @@ _PREFIXES: Final = {
     "core/feed": "following",
     "core/routing": "shards",
     "core/write_buffer": "overlay",
-    "locks/cache": "locks",
-    "locks/kinds": "lock_kinds",
+    "locks/inspection": "locks",
     "locks/lock": "locks",
     "maps/backends": "maps",
     "maps/map": "maps",
     "recipes/prefixes": "folders",
     "streams/backends": "streams",
     "streams/stream": "streams",
-    "transactions/transaction": "transactions",
+    "transactions/callee": "transactions",
+    "transactions/coordinator": "transactions",
+    "transactions/initiator": "transactions",
 }
 # And these operations have another name than their generator.
 _NAMES: Final = {

@@ -247,7 +247,8 @@ def _prepared(tx: TransactionRecord) -> list[BranchKey]:
 
 def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Commit a transaction that has no prepared branch, so that at most its replicated changes remain."""
-    yield from _check_locks_gen(tx, context)
+    if tx.locks:
+        yield from _check_locks_gen(tx, context)
     if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
         context.count("read_only")
         tx.become(State.COMMITTED)

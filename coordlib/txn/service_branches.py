@@ -32,7 +32,7 @@ from typing import Any, Final
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, StepResult, Together
-from coordlib.txn.branches import Branch, Finish
+from coordlib.txn.branches import Branch, Finish, Resource
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
@@ -41,14 +41,13 @@ from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen, pending_
 from coordlib.txn.service import (
     EXECUTION_MIN,
     ErrorReport,
-    RemoteParticipant,
     ServiceCall,
     ServiceReply,
     Status,
     Verb,
     text_of_error,
 )
-from coordlib.txn.transaction import BRANCHES_MAX
+from coordlib.txn.transaction import BRANCHES_MAX, Work
 
 __all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
 
@@ -70,58 +69,42 @@ class BranchState(Enum):
     PREPARED = "prepared"
 
 
-class ServiceBranch:
+class ServiceBranch(Work):
     """
-    One transaction's work in one hosted service. Its handlers add the participants: databases, services, callees.
+    One transaction's work in a hosted service, or in one request to a callee. An ACTIVE branch rolls back at `expires_ms`.
 
     Attributes:
-        is_busy: A call of this branch is running.
-        doomed: Why the branch will vote NO, or "".
-        has_conflict: It is doomed by a conflict with another transaction.
-        has_pins: Its locks may wait for its prepared branches.
-        expires_ms: By this process's clock. An ACTIVE branch rolls back then.
-        locks: Those that its handlers have taken. They are held until it ends.
-        notes: Data that handlers keep for the transaction.
+        execution: Its random number if the initiator did not call it directly, and otherwise 0. See `BranchName`.
+        is_busy: Whether one of its calls is running.
+        has_conflict: Whether it is doomed by a conflict with another transaction.
+        locks: The locks that its handlers have taken, which are held until it ends.
         decision: Whether to commit, once that is known.
-        execution: Its random number, if the initiator has not called it directly. Else 0. See `BranchName`.
-        is_exported, missing_vote: As in `TransactionRecord`.
-        services: Those that it has called, by name.
-        on_outcome: Called when it has finished after a vote of YES, with whether it committed. None: that is not known.
+        on_outcome: Called when it has finished after voting YES, with whether it committed, or None if that is unknown.
     """
 
     def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int) -> None:
+        super().__init__(call.gtid, node, node_tag, call.deadline_ms, expires_ms)
         self.key: Key = (call.gtid, call.branch_number)
-        self.gtid = call.gtid
         self.service = call.service
-        self.deadline_ms = call.deadline_ms
-        self.node = node
-        self.node_tag = node_tag
-        self.expires_ms = expires_ms
         self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
-        self.participants: list[Participant] = []
-        self.services: dict[str, RemoteParticipant] = {}
-        self.on_outcome: Callable[[bool | None], None] | None = None
         self.state = BranchState.ACTIVE
         self.seq = 0  # of the last call that ran
         self.replies: dict[int, ServiceReply] = {}  # by seq; only the last one
-        self.is_busy = False
-        self.is_abort_requested = False
-        self.doomed = self.missing_vote = ""
-        self.has_conflict = self.has_pins = self.is_exported = False
+        self.is_busy = self.is_abort_requested = self.has_conflict = False
+        self.locks: ServiceLocks | None = None
         self.decision: bool | None = None
+        self.on_outcome: Callable[[bool | None], None] | None = None
         self.next_question_ms = 0
         self.questions = 0
-        self.locks: ServiceLocks | None = None
-        self.notes: dict[Any, Any] = {}
-        self._branch_count = 0
+
+    @property
+    def stage(self) -> str:
+        return self.state.value
+
+    def check_can_enlist(self, resource: Resource) -> None:
+        check_can_prepare(resource)
 
     def name_branch(self, resource_tag: bytes) -> bytes:
-        """
-        Return a bqual for a new database branch, unique in the transaction.
-
-        Raises:
-            UsageError: This service branch has too many.
-        """
         if self._branch_count >= BRANCHES_MAX // 8:
             raise UsageError(f"a service has at most {BRANCHES_MAX // 8} branches in one transaction")
         # The initiator's own branches have numbers up to 64. Each service has eight numbers above.

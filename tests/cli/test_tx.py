@@ -211,7 +211,7 @@ def test_after_a_skip_unknown_transactions_have_an_unknown_outcome(shop: Shop, c
     assert shop.state(kept)[0] == TxStatus.COMMITTED
     assert shop.command(Transactions.resolve.encode(lost))[0] == TxStatus.UNKNOWN
     assert "restore from a backup" in cli(f"tx show {lost.hex()}")
-    new, _ = shop.cluster._node.run(shop.cluster._coordinator.name_gen())
+    new, _ = shop.cluster._node.run(shop.cluster._coordinator.gtids.mint_gen())
     shop.commit(new, shop.bqual(2))
     assert "since 1970" in cli.refusal("tx skip --original-is-stopped --not-before yesterday")
     far = str(shop.now_ms + 86_400_000)

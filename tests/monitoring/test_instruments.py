@@ -35,7 +35,7 @@ def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> N
         "maps.put",
         "maps.get",
         "counters.add",
-        "transactions.end",
+        "transactions.commit",
     ):
         assert metrics[f"operation_duration_seconds_count {name}"] == 1
     with cluster.lock("report"), ThreadPoolExecutor() as pool:

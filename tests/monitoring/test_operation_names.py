@@ -16,7 +16,7 @@ NAMES = {
     "batches": "commit",
     "consumers": "discard lag leave parked patient_round position replay",
     "counters": "add set value",
-    "elections": "announce leader leads_here once_per",
+    "elections": "leader leads_here once_per proclaim resign",
     "following": "begin next",
     "groups": "join leave members remove",
     "hosting": "register",
@@ -30,7 +30,7 @@ NAMES = {
     "services": "call",
     "streams": "append delete keep_events newest next version",
     "subscriptions": "batch",
-    "transactions": "end name outcome",
+    "transactions": "commit name outcome roll_back vote",
     "watches": "call_back",
 }
 

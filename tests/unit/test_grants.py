@@ -1,4 +1,4 @@
-"""A lock's handle and its grant against a scripted cluster: what may happen between two steps, or in a pause."""
+"""A lock and its grant against a scripted cluster: what may happen between two steps, or in a pause."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from coordlib.api.locks.grants import Grant, GrantCallbacks, cancel_task
-from coordlib.api.locks.holds import LOST_HOLDS_MAX, Hold
-from coordlib.api.locks.lock import AsyncLock, Lock
+from coordlib.api.locks.lock import LOST_HOLDS_MAX, Acquisition, AsyncLock, Hold, Lock, cancel_task
+from coordlib.api.locks.spec import lock_spec
 from coordlib.cbor import encode
 from coordlib.errors import (
     CommitTimeout,
@@ -20,14 +19,12 @@ from coordlib.errors import (
     LockTimeout,
     NoQuorum,
     SessionExpired,
-    UsageError,
 )
-from coordlib.machine.locks import Demand, Locks
+from coordlib.machine.locks import Locks
 from coordlib.ops.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
 
 LEASE_MS = 10_000
 GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)
-KEPT = (True, [(b"a", 6)])  # its process may not use it now
 
 
 class Node:
@@ -42,9 +39,9 @@ class Node:
         self.view.state, self.view.valid_until_ms = SessionState.CONNECTED, LEASE_MS
         self.asked: list[Request] = []
         self.background: list[Request] = []
-        self.callbacks = GrantCallbacks()
-        self.submit, self.grant_ended = self.background.append, self.callbacks.ended
-        self.lock = Lock(cast(Any, self), "a", **options)
+        self.submit = self.background.append
+        self.spec = lock_spec(cast(Any, self), "a", **options)
+        self.lock = Lock(self.spec)
 
     def clock(self) -> int:
         return self.now
@@ -77,14 +74,15 @@ class Node:
             return step.reply or answer
         return None
 
-    def grant(self) -> Grant:
+    def grant(self) -> Acquisition:
         grant = self.lock.acquire()
-        assert grant is not None
+        assert isinstance(grant, Acquisition)
         return grant
 
     def become(self, state: SessionState) -> None:
         self.view.state = state
-        self.callbacks.session_changed(self.view, state)
+        for grant in list(self.view.grants.values()):
+            grant.session_changed(state)
 
     def pause(self) -> None:
         """The whole process stands still, so its node thread has not noticed that the lease is over."""
@@ -96,7 +94,7 @@ def test_a_grant_ends_by_the_clock_alone_when_its_lease_runs_out_in_a_pause() ->
     grant = node.grant()
     node.pause()
     assert (grant.state, grant.lost, grant.remaining()) == ("lost", True, 0)
-    for use in (grant.ensure_held, grant.extend, grant._guard):
+    for use in (grant.ensure_held, grant.extend, grant.fence):
         with pytest.raises(LockLost, match="could not reach the cluster"):
             use()
 
@@ -145,7 +143,6 @@ def test_a_holder_is_told_of_its_session(
     grant = node.grant()
     node.become(state)
     assert (grant.state, [vars(record)["event"] for record in caplog.records]) == (shown, events)
-    assert bool(node.view.grants) != grant.lost
 
 
 def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> None:
@@ -154,11 +151,9 @@ def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> Non
     grant = node.grant()
     node.lock.release(wait=False)
     assert grant.remaining() == 0
-    node.view.grants[1] = grant
-    node.grant_ended(grant)
-    assert node.view.grants
-    node.become(SessionState.SUSPENDED)
-    node.become(SessionState.LOST)
+    grant.broken()
+    grant.session_changed(SessionState.SUSPENDED)
+    grant.session_changed(SessionState.LOST)
     cancel_task(grant)
     assert (grant.lost, caplog.records, node.view.grants) == (False, [], {})
 
@@ -170,16 +165,16 @@ def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(
     node = Node(GRANTED, ("held",))
     grant = node.grant()
     for _ in range(2):
-        grant._demanded(Demand.BREAK)
+        grant.broken()
     assert (grant.remaining(), caplog.text.count("it was broken")) == (0, 1)
-    for use in (grant._guard, node.lock.release):
+    for use in (grant.fence, node.lock.release):
         with pytest.raises(LockLost):
             use()
 
 
 @pytest.mark.parametrize(
     ("meanwhile", "error"),
-    [(Node.pause, SessionExpired), (lambda node: node.view.notices.update({1: (7, Demand.BREAK)}), LockLost)],
+    [(Node.pause, SessionExpired), (lambda node: node.view.notices.update({1: (7, True)}), LockLost)],
     ids=["pause", "break"],
 )
 def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
@@ -189,18 +184,6 @@ def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
     with pytest.raises(error, match="lost before this process could use it"):
         node.lock.acquire(timeout=1)
     assert (node.lock.grant, node.view.grants, len(node.background)) == (None, {}, 1)
-
-
-def test_a_break_just_after_the_look_for_notices_is_no_end_of_the_session() -> None:
-    class Notices(dict[int, Any]):
-        def get(self, sequence: int, default: Any = None) -> Any:
-            node.view.grants[sequence]._demanded(Demand.BREAK)
-            return default
-
-    node = Node(GRANTED)
-    node.view.notices = Notices()
-    with pytest.raises(LockLost):
-        node.lock.acquire(blocking=False)
 
 
 @pytest.mark.parametrize(
@@ -235,31 +218,32 @@ def test_a_cancel_before_the_wait_begins_ends_it() -> None:
     assert (node.asked[1].deadline_ms, node.background) == (0, [])
 
 
-@pytest.mark.parametrize(
-    ("script", "is_granted"),
-    [
-        ([REFUSED], False),
-        ([QUEUED, QUEUED, ("held", 7, 0)], True),  # the refusal has recalled a kept lock
-    ],
-)
-def test_a_caller_that_does_not_block_asks_once_more_if_the_lock_is_kept(
-    script: list[Any], is_granted: bool
-) -> None:
-    """No release waits for a ttl of an attempt that was refused."""
-    node = Node(*script, ttl=1)
-    assert (bool(node.lock.acquire(blocking=False)), node.script) == (is_granted, [])
-    assert sum(cast(Expiry, each).hold_until(0) != FOREVER_MS for each in node.background) == is_granted
+def test_a_refused_acquisition_has_no_ttl() -> None:
+    node = Node(REFUSED, ttl=1)
+    assert node.lock.acquire(blocking=False) is None
+    assert [cast(Expiry, each).hold_until(0) for each in node.background] == [FOREVER_MS]
 
 
-@pytest.mark.parametrize(("name", "holder"), [("a", "this process$"), ("b", "another process")])
-def test_a_caller_that_does_not_block_recalls_no_lock_that_its_own_process_uses(
-    name: str, holder: str
-) -> None:
-    node = Node(GRANTED, QUEUED, QUEUED, NoQuorum("late"), ("queued",))
-    node.grant()._owner = None  # as if only a transaction held it
-    with pytest.raises(LockTimeout, match=holder), Lock(cast(Any, node), name, timeout=0):
+@pytest.mark.parametrize(("name", "holder"), [("a", "this process"), ("b", "another process")])
+def test_a_refusal_says_whether_this_process_holds_the_lock(name: str, holder: str) -> None:
+    node = Node(GRANTED, REFUSED)
+    node.grant()
+    with pytest.raises(LockTimeout, match=holder), Lock(lock_spec(cast(Any, node), name, timeout=0)):
         pass
-    assert bool(node.script) == (name == "a")
+
+
+@pytest.mark.parametrize("is_extended_first", [True, False])
+def test_a_grant_is_extended_or_released_but_not_both(is_extended_first: bool) -> None:
+    """The node thread has read its clock at the end of the ttl, while the holder's reading is just before it."""
+    node = Node(GRANTED, ttl=1)
+    grant, expiry = node.grant(), cast(Expiry, node.background[0])
+    node.now = 999
+    if is_extended_first:
+        grant.extend()
+    is_released = expiry.hold_until(1000) <= 1000
+    assert (is_released, grant.lost) == (not is_extended_first, not is_extended_first)
+    with pytest.raises(LockLost) if is_released else nullcontext():
+        grant.extend()
 
 
 @pytest.mark.parametrize("end", ["released", "broken", "timed out"])
@@ -273,7 +257,7 @@ def test_a_ttl_counts_only_while_the_lock_is_held(end: str) -> None:
     node = Node(QUEUED, wait, ("held",), ttl=1)
     if grant := node.lock.acquire(timeout=5):
         assert grant.remaining() == 1
-        node.lock.release() if end == "released" else grant._demanded(Demand.BREAK)
+        node.lock.release() if end == "released" else cast(Acquisition, grant).broken()
     assert cast(Expiry, node.background[0]).hold_until(node.now) == FOREVER_MS
 
 
@@ -284,32 +268,6 @@ def test_a_release_without_an_answer_is_retried_unless_the_session_is_lost(state
     with pytest.raises(LockLost) if state is SessionState.LOST else nullcontext():
         node.lock.release()
     assert len(node.background) == (state is SessionState.SUSPENDED)
-
-
-def test_a_reader_whose_lease_has_run_out_does_not_ask_for_an_upgrade() -> None:
-    node = Node(GRANTED)
-    node.lock._permitting(1, node.grant())
-    node.pause()
-    with pytest.raises(LockLost):
-        node.lock.acquire()
-
-
-@pytest.mark.parametrize(
-    ("names", "permits", "script", "is_locked"),
-    [
-        (["a"], 2, [(True, [])], True),
-        (["a", "b"], 1, [(False, [])], False),
-        (["a", "b"], 1, [KEPT, (), KEPT, (False, [])], False),
-        (["a"], 1, [KEPT, (), (True, [(b"a", 22)])], True),  # it has passed on
-        (["a"], 1, [KEPT, (), *[KEPT] * 8], True),
-    ],
-)
-def test_locked_tells_whether_an_acquisition_would_wait(
-    names: list[str], permits: int, script: list[Any], is_locked: bool
-) -> None:
-    node = Node(*script)
-    lock = Lock._of_all(cast(Any, node), names, {})._permitting(permits)
-    assert (lock.locked(), node.script) == (is_locked, [])
 
 
 def test_a_forced_break_waits_for_nobody() -> None:
@@ -326,14 +284,14 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
     meanwhile: str, error: Any
 ) -> None:
     async def hold() -> None:
-        lock, task = AsyncLock(cast(Any, Node(GRANTED)), "a"), asyncio.current_task()
+        lock, task = AsyncLock(Node(GRANTED).spec), asyncio.current_task()
         async with lock as grant:
-            grant._demanded(Demand.BREAK)
+            cast(Acquisition, grant).broken()
             cancel_task(grant)
             if meanwhile == "cancel" and task:
                 task.cancel()
             if meanwhile == "release":
-                grant._give_back()
+                cast(Acquisition, grant).holds[0].abandon()
             try:
                 await asyncio.sleep(0)
             finally:
@@ -346,17 +304,15 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
 
 def test_a_lost_lock_does_not_hide_a_cancellation_that_it_has_not_caused() -> None:
     async def hold() -> None:
-        async with AsyncLock(cast(Any, Node(GRANTED, ("none",))), "a") as grant:
-            grant._demanded(Demand.BREAK)
+        async with AsyncLock(Node(GRANTED, ("none",)).spec) as grant:
+            cast(Acquisition, grant).broken()
             raise asyncio.CancelledError
 
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(hold())
 
 
-@pytest.mark.parametrize(
-    ("step", "is_block"), [("begin", False), ("end", False), ("end", True), ("leave", True)]
-)
+@pytest.mark.parametrize(("step", "is_block"), [("retain", False), ("drop", False), ("drop", True)])
 def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
     step: str, is_block: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -365,27 +321,21 @@ def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
         raise KeyboardInterrupt
 
     node = Node(GRANTED, ("held",))
-    monkeypatch.setattr(Hold, step, interrupt)
+    monkeypatch.setattr(Acquisition, step, interrupt)
     with pytest.raises(KeyboardInterrupt), node.lock if is_block else nullcontext(node.grant()):
         if not is_block:
             node.lock.release()
-    assert (node.view.grants, node.lock._holds.all()) == ({}, [])
+    assert (node.view.grants, node.lock.grant) == ({}, None)
     assert node.background[0].body == Locks.release.encode(b"a", 1)
 
 
 def test_an_interrupted_block_leaves_the_grant_to_its_other_holds() -> None:
     node = Node(GRANTED)
-    grant, inner = node.grant(), node.lock._holds.for_block(threading.current_thread())
+    grant = node.grant()
+    inner = Hold(node.lock, threading.current_thread(), grant, is_block=True)
     inner.begin(grant)
     inner.abandon()
     assert (grant.state, node.background) == ("held", [])
-
-
-def test_only_the_first_block_of_its_own_handle_takes_the_hold_of_a_statement() -> None:
-    """An `ExitStack` enters a lock without a `with` statement of that lock."""
-    own, other, owner = Node().lock._holds, Node().lock._holds, threading.current_thread()
-    hold = own.for_statement()
-    assert [holds.for_block(owner) is hold for holds in (other, own, own)] == [False, True, False]
 
 
 def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
@@ -393,16 +343,8 @@ def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
         raise KeyError
 
 
-def test_a_stranger_cannot_end_one_of_several_blocks() -> None:
-    lock = Node(*[GRANTED] * 2, ("held",)).lock
-    with lock:
-        lock._acquire(None, lock._holds.for_block(threading.Thread()))
-        with pytest.raises(UsageError):
-            lock._holds.to_leave(threading.Thread(), None)
-
-
 def test_a_handle_forgets_old_grants_that_were_lost_and_never_released() -> None:
     node = Node(*[GRANTED] * 2 * LOST_HOLDS_MAX)
     while node.script:
-        node.grant()._lose()
-    assert len(node.lock._holds.all()) == LOST_HOLDS_MAX + 1
+        node.grant().broken()
+    assert len(node.lock._holds) == LOST_HOLDS_MAX + 1

@@ -12,7 +12,8 @@ from uuid import UUID
 import pytest
 
 import coordlib
-from coordlib.api.core.write_buffer import Enclosing, WriteBuffer
+from coordlib.api.core.scope import Scope, ScopeRole, TransactionBlock
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.streams.aggregates import SNAPSHOT, _AggregatesBase
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import ANY, EXISTS, ReadingAll, _Reading, _StreamBase, keep_events_gen
@@ -32,6 +33,7 @@ from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead
 from coordlib.ops.request import OpGen, Request
 from coordlib.testing.simulation.processes import WALL_MS, ImpatientNode
+from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.unit.machine.driver import Driver, restore, snapshot
 
@@ -142,12 +144,16 @@ class Run:
 
     def transact_gen(self, operation: OpGen[T]) -> OpGen[T]:
         buffer = WriteBuffer(self.node, is_read_only=False)
-        block = Enclosing(self.node, buffer, self, None)
+        block = TransactionBlock(
+            Scope(
+                self.node, TransactionRecord(b"", "", b"", 0, 0), buffer, ScopeRole.INITIATOR, is_async=False
+            )
+        )
         block.enter()
         try:
             result = yield from operation
         finally:
-            block.leave(self)
+            block.leave()
         change = buffer.change(has_branches=False)
         body = Transactions.decide.encode(b"", conditions=change.conditions, writes=change.writes)
         yield Request(RequestKind.COMMAND, body, 0)

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.api.transactions.coordinator import _log_failure
+from coordlib.api.transactions.agent import _log_failure
 from coordlib.errors import ClusterClosed, NoQuorum
 from coordlib.ops.pool import WorkerPool
 

@@ -17,14 +17,14 @@ from coordlib.api.consumers.projections import AsyncProjection
 from coordlib.api.core.base import NOT_GIVEN, AsyncBlock
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
+from coordlib.api.core.scope import current_scope
 from coordlib.api.core.values import K, V
-from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.ids import AsyncIds, Generators
-from coordlib.api.locks.cache import AsyncKeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
-from coordlib.api.locks.lock import AsyncLock, LockName, LockOptions
+from coordlib.api.locks.lock import AsyncLock
 from coordlib.api.locks.locked import locked
+from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
 from coordlib.api.maps.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.maps.counters import AsyncCounter
 from coordlib.api.maps.eventual import AsyncEventualMap
@@ -36,16 +36,11 @@ from coordlib.api.recipes.groups import AsyncGroup
 from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
-from coordlib.api.transactions.decorators import Retries, atransactional
-from coordlib.api.transactions.enlisting import current_as
+from coordlib.api.transactions.decorators import Transactional
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, ExportedCall, export_gen, join_gen
+from coordlib.api.transactions.initiator import Options, TransactionOptions, outcome_gen
 from coordlib.api.transactions.services import AsyncService, service_for
-from coordlib.api.transactions.transaction import (
-    AsyncTransaction,
-    Options,
-    TransactionOptions,
-    outcome_gen,
-)
+from coordlib.api.transactions.transaction import AsyncTransaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
 from coordlib.txn.branches import Resource
 
@@ -101,29 +96,36 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         timeout: float | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool = False,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
         """The lock `name`, for `async with`. See `Cluster.lock`. Callbacks run on another thread."""
-        kind = AsyncKeptLock if keep else AsyncLock
-        return kind(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
+        spec = lock_spec(
+            self._node,
+            name,
+            timeout=timeout,
+            ttl=ttl,
+            delay=delay,
+            on_lost=on_lost,
+            on_suspended=on_suspended,
+        )
+        return AsyncLock(spec)
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
         """The lock `name`, which the task that holds it may acquire again. For the options, see `lock`."""
-        return AsyncRLock(self._node, name, **options)
+        return AsyncRLock(lock_spec(self._node, name, **options))
 
     def rwlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRWLock:
         """The lock `name`, for many readers or one writer. For the options, see `lock`."""
-        return AsyncRWLock(self._node, name, **options)
+        return AsyncRWLock(lock_spec(self._node, name, **options))
 
     def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> AsyncLock:
         """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
-        return AsyncLock._of_all(self._node, names, options)
+        return AsyncLock(multilock_spec(self._node, names, **options))
 
     def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> AsyncSemaphore:
         """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
-        return AsyncSemaphore(self._node, name, permits, **options)
+        return AsyncSemaphore(lock_spec(self._node, name, permits, **options))
 
     def locked(
         self,
@@ -131,7 +133,6 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         *,
         timeout: float | None = None,
         ttl: float | None = None,
-        keep: bool = False,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """
         Decorate an `async def` to run only while holding a lock. See `Cluster.locked`.
@@ -139,7 +140,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         Raises:
             FlavourError: When decorating a plain function: it would block the event loop.
         """
-        return locked(self._node, name, timeout, ttl, keep, needs_async=True)
+        return locked(self._node, name, timeout, ttl, needs_async=True)
 
     @overload
     def map(
@@ -311,11 +312,11 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def transaction(self, **options: Unpack[TransactionOptions]) -> AsyncTransaction:
         """A transaction for `async with`. See `Cluster.transaction`."""
-        return AsyncTransaction(self._node, Options.of(**options))
+        return new_transaction(AsyncTransaction, self._node, Options.of(**options))
 
     def current_transaction(self) -> AsyncTransaction:
         """See `Cluster.current_transaction`."""
-        return current_as(AsyncTransaction, self._node)
+        return current_transaction(AsyncTransaction, self._node)
 
     @overload
     def transactional(self, function: Callable[P, T], /) -> Callable[P, T]: ...
@@ -334,9 +335,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         Raises:
             FlavourError: When decorating a plain function or a generator.
         """
-        decorate = partial(
-            atransactional, retries=Retries.of(self._node, retries), options=Options.of(**options)
-        )
+        decorate = Transactional(self._node, retries, Options.of(**options), is_async=True)
         return decorate if function is None else decorate(function)
 
     async def resource(self, resource: R) -> R:
@@ -369,7 +368,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     async def export_transaction(self, name: str) -> ExportedCall:
         """See `Cluster.export_transaction`."""
-        return await self._node.arun(export_gen(enclosing(self._node), name))
+        return await self._node.arun(export_gen(current_scope(self._node), name))
 
     async def join_transaction(self, header: str, name: str) -> AsyncCalleeTransaction:
         """See `Cluster.join_transaction`."""

@@ -21,11 +21,11 @@ from coordlib import fork, system
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
 from coordlib.api.core.base import NodeDriver, Stalls
-from coordlib.api.core.write_buffer import innermost
+from coordlib.api.core.scope import innermost_scope
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.enlisting import find_current
+from coordlib.api.transactions.enlisting import AutoEnlister
 from coordlib.api.transactions.hosting import Host, operations_of
-from coordlib.api.transactions.services import check_service_name, note_name
+from coordlib.api.transactions.services import check_service_name, remember_service_name
 from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
 from coordlib.errors import (
     ConfigError,
@@ -251,19 +251,16 @@ class ClusterBase:
         def register() -> None:
             if hasattr(resource, "open"):
                 resource.open(cluster_tag(self._node.cluster_uuid))
-            self._node.component(Coordinator).register(cast("Resource", resource))
+            self._node.component(Coordinator).agent.register(cast("Resource", resource))
 
         if hasattr(resource, "attach"):
-            resource.attach(self._find_transaction, lambda: innermost() is not None)
+            resource.attach(self._find_transaction, lambda: innermost_scope() is not None)
         self._node.registrar.declare(Registration(resource, register))
         return resource
 
-    def _find_transaction(self) -> object:
-        """The caller's transaction or None, for a resource that takes part by itself."""
-        if innermost() is None:
-            return None
-
-        return find_current(self._node)
+    def _find_transaction(self) -> AutoEnlister | None:
+        """Return the caller's transaction, for a resource that takes part automatically."""
+        return AutoEnlister.find(self._node)
 
     def is_ready(self) -> bool:
         """
@@ -336,14 +333,14 @@ class ClusterBase:
 
             self._node.registrar.declare(Registration(f"service {name!r}", register, is_service=True))
             if isinstance(target, type):
-                note_name(target, name)
+                remember_service_name(target, name)
             return target
 
         return declare
 
     def _stats(self) -> dict[str, Any]:
         each = [shard.driver.stats() for shard in self._node.shards]
-        stats = {**each[0], "transactions_here": self._coordinator.stats()}
+        stats = {**each[0], "transactions_here": self._coordinator.agent.stats()}
         stats["stuck_consumers"] = self._node.component(Stalls).stats()
         return {**stats, "shards": each} if len(each) > 1 else stats
 

@@ -27,14 +27,14 @@ from coordlib.api.consumers.projections import Projection
 from coordlib.api.core.base import NOT_GIVEN
 from coordlib.api.core.codec import Codec
 from coordlib.api.core.routing import shard_for
+from coordlib.api.core.scope import current_scope
 from coordlib.api.core.values import K, V
-from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.ids import Generators, Ids
-from coordlib.api.locks.cache import KeptLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
-from coordlib.api.locks.lock import Lock, LockName, LockOptions
+from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.locked import locked
+from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
 from coordlib.api.maps.batches import Batch, Equals, Unchanged
 from coordlib.api.maps.counters import Counter
 from coordlib.api.maps.eventual import EventualMap
@@ -46,11 +46,11 @@ from coordlib.api.recipes.groups import Group
 from coordlib.api.streams.aggregates import A, Aggregates
 from coordlib.api.streams.stream import Event, ReadingAll, Stream, keep_events_gen
 from coordlib.api.streams.subscriptions import Subscription
-from coordlib.api.transactions.decorators import Retries, transactional
-from coordlib.api.transactions.enlisting import current_as
+from coordlib.api.transactions.decorators import Transactional
 from coordlib.api.transactions.exports import CalleeTransaction, ExportedCall, export_gen, join_gen
+from coordlib.api.transactions.initiator import Options, TransactionOptions, outcome_gen
 from coordlib.api.transactions.services import Service, service_for
-from coordlib.api.transactions.transaction import Options, Transaction, TransactionOptions, outcome_gen
+from coordlib.api.transactions.transaction import Transaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
 from coordlib.txn.branches import Resource
 
@@ -161,7 +161,6 @@ class Cluster(ClusterBase):
         timeout: float | None = None,
         ttl: float | None = None,
         delay: float = 0,
-        keep: bool = False,
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> Lock:
@@ -177,29 +176,35 @@ class Cluster(ClusterBase):
                 lives. None: it is held until it is released, or its process dies.
             delay: If the holder's session expires, nobody gets the lock for so many more seconds. It is for stores that
                 cannot check tokens: late writes of the holder can arrive meanwhile.
-            keep: For a lock that is taken very often. After a brief use this process keeps it, and takes it again without
-                asking, until another process wants it or for a second. If the process is killed meanwhile, the lock is
-                blocked until its session ends. It cannot have a `ttl`.
             on_lost: Called with the grant, on a thread of coordlib, when the lock was lost.
             on_suspended: The same, when the cluster does not answer, and the lock may soon be lost.
         """
-        return (KeptLock if keep else Lock)(self._node, name, timeout, on_lost, on_suspended, ttl, delay)
+        spec = lock_spec(
+            self._node,
+            name,
+            timeout=timeout,
+            ttl=ttl,
+            delay=delay,
+            on_lost=on_lost,
+            on_suspended=on_suspended,
+        )
+        return Lock(spec)
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
         """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
-        return RLock(self._node, name, **options)
+        return RLock(lock_spec(self._node, name, **options))
 
     def rwlock(self, name: str, **options: Unpack[LockOptions]) -> RWLock:
         """The lock `name`, for many readers or one writer. For the options, see `lock`."""
-        return RWLock(self._node, name, **options)
+        return RWLock(lock_spec(self._node, name, **options))
 
     def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> Lock:
         """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
-        return Lock._of_all(self._node, names, options)
+        return Lock(multilock_spec(self._node, names, **options))
 
     def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> Semaphore:
         """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
-        return Semaphore(self._node, name, permits, **options)
+        return Semaphore(lock_spec(self._node, name, permits, **options))
 
     def locked(
         self,
@@ -207,20 +212,19 @@ class Cluster(ClusterBase):
         *,
         timeout: float | None = None,
         ttl: float | None = None,
-        keep: bool = False,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]:
         """
         Decorate a function, `def` or `async def`, to run only while holding a lock.
 
         Args:
             name: The lock's name, or a function of the call's arguments that returns it.
-            timeout, ttl, keep: Those of `lock`. The function cannot extend the ttl.
+            timeout, ttl: Those of `lock`. The function cannot extend the ttl.
 
         Raises:
             FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator or a
                 context manager: their code would run without the lock.
         """
-        return locked(self._node, name, timeout, ttl, keep, needs_async=False)
+        return locked(self._node, name, timeout, ttl, needs_async=False)
 
     @overload
     def map(
@@ -505,7 +509,7 @@ class Cluster(ClusterBase):
         TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. Also CommitTimeout: it is committed, but a sequential
         map of this process cannot show it yet.
         """
-        return Transaction(self._node, Options.of(**options))
+        return new_transaction(Transaction, self._node, Options.of(**options))
 
     def current_transaction(self) -> Transaction:
         """
@@ -514,7 +518,7 @@ class Cluster(ClusterBase):
         Raises:
             UsageError: There is none of this handle, or it has ended.
         """
-        return current_as(Transaction, self._node)
+        return current_transaction(Transaction, self._node)
 
     @overload
     def transactional(self, function: Callable[P, T], /) -> Callable[P, T]: ...
@@ -541,9 +545,7 @@ class Cluster(ClusterBase):
         Raises:
             FlavourError: When decorating an `async def` or a generator.
         """
-        decorate = partial(
-            transactional, retries=Retries.of(self._node, retries), options=Options.of(**options)
-        )
+        decorate = Transactional(self._node, retries, Options.of(**options), is_async=False)
         return decorate if function is None else decorate(function)
 
     def resource(self, resource: R) -> R:
@@ -616,7 +618,7 @@ class Cluster(ClusterBase):
         Raises:
             UsageError: There is no transaction, or it has a resource that cannot prepare.
         """
-        return self._node.run(export_gen(enclosing(self._node), name))
+        return self._node.run(export_gen(current_scope(self._node), name))
 
     def join_transaction(self, header: str, name: str) -> CalleeTransaction:
         """

@@ -35,9 +35,8 @@ class Components(dict[Callable[..., Component], Any]):
     def __missing__(self, kind: Callable[..., Component]) -> Any:
         with self._lock:
             if kind not in self:
-                self.setdefault(
-                    kind, kind(self._node)
-                )  # a signal handler may have created one in the meantime
+                # A signal handler may have created one in the meantime.
+                self.setdefault(kind, kind(self._node))
                 if not self._is_open():
                     self[kind].close(lambda operation: operation.close(), 0.0)
             return self[kind]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from asyncio import AbstractEventLoop
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -19,7 +18,6 @@ from coordlib.api.cluster.runtime import Runtime, RuntimeState
 from coordlib.api.cluster.shards import Shards
 from coordlib.api.core.base import NOT_GIVEN, AnyComponent, Background, Node, NodeDriver, PersistentComponent
 from coordlib.api.core.routing import sender
-from coordlib.api.locks.grants import Grant
 from coordlib.config import ClientSettings, Timing
 from coordlib.errors import CoordError, ForkedError, NoQuorum, UsageError
 from coordlib.node.client.copies import CopiedMaps
@@ -251,13 +249,6 @@ class ClusterNode:
         if loop is None:
             raise UsageError("no event loop has used this AsyncCluster yet: start it within one")
         return loop
-
-    @property
-    def kept_locks(self) -> OrderedDict[Any, Any]:
-        return self._runtime.kept_locks
-
-    def grant_ended(self, grant: Grant) -> None:
-        self._runtime.callbacks.ended(grant)
 
     # -- life cycle
 

@@ -16,12 +16,11 @@ from __future__ import annotations
 import atexit
 import sys
 import threading
-from collections import OrderedDict
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from coordlib import fork
 from coordlib.api.cluster.background import BackgroundWork
@@ -30,7 +29,6 @@ from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.cluster.shards import ShardNode, Shards
 from coordlib.api.core.base import NOT_GIVEN, Component, Node, NodeDriver
 from coordlib.api.core.routing import Router
-from coordlib.api.locks.grants import GrantCallbacks
 from coordlib.config import milliseconds
 from coordlib.errors import ClusterClosed, FatalError
 from coordlib.node.client.driver import ClientDriver
@@ -93,8 +91,6 @@ class Runtime:
         self.registrar = registrar
         self.components = Components(node, self.lock, lambda: self.state is RuntimeState.OPEN)
         self.background = BackgroundWork(node.background)
-        self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
-        self.callbacks = GrantCallbacks()
         self._node = node
         self._shards = shards
         self._make_driver = make_driver
@@ -164,7 +160,6 @@ class Runtime:
             and not isinstance(failed.fatal or failed.start_error, FatalError)
         ):
             driver.replica = failed.replica
-        driver.add_listener(self.callbacks.session_changed)
         return driver
 
     def _begin(self, driver: NodeDriver) -> None:
@@ -204,7 +199,6 @@ class Runtime:
             deadline_ms = (began_ms if is_given else self._node.clock()) + timeout_ms
             self._shut_down(driver, [*persistent, *self.components.values()], deadline_ms)
         self._shards.close_others()
-        self.callbacks.close()
         if self._cancel_exit_handler is not None:
             self._cancel_exit_handler()
         self.state = RuntimeState.CLOSED

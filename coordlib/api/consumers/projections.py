@@ -25,11 +25,13 @@ from coordlib.api.core.positions import distance, latest, reaches, storable
 from coordlib.api.core.routing import root_of, shard_for
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
+from coordlib.api.locks.spec import lock_spec
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
-from coordlib.api.transactions.transaction import Options, Transaction
+from coordlib.api.transactions.initiator import Options
+from coordlib.api.transactions.transaction import Transaction, new_transaction
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -125,7 +127,7 @@ class MapView:
         """There is nothing to do."""
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
-        with Transaction(root_of(self._node), self._options):
+        with new_transaction(Transaction, root_of(self._node), self._options):
             if self.read() != before:
                 raise overtaken(self._name)
             change(self._view)
@@ -248,7 +250,7 @@ class _Worker:
         self._warn = warn
         self._node = projection.node
         self._streams = ReplicatedStreams(projection.node)
-        self._lock = Lock(projection.shard, f"coordlib.projection.{projection.name}")
+        self._lock = Lock(lock_spec(projection.shard, f"coordlib.projection.{projection.name}"))
         self._held = ExitStack()
         self._own: tuple[Grant, View, BatchSubscription] | None = None  # while it has the lock
         self._mark = Mark()

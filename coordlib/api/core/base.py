@@ -7,11 +7,10 @@ view for one shard. The simulator's processes have the part of it that operation
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Never, NewType, Protocol, TypeVar, cast
 
-from coordlib.config import milliseconds
+from coordlib.config import ClientSettings, milliseconds
 from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
 from coordlib.machine import commands
 from coordlib.node.client.copies import CopiedMaps
@@ -133,15 +132,6 @@ class Node(Protocol):
     def fresh_ms(self) -> int | None:
         """Everything that was committed before this time is in `maps`. None: that is not known yet."""
 
-    # -- locks
-
-    @property
-    def kept_locks(self) -> OrderedDict[Any, Any]:
-        """For `locks.cache` alone. A plain attribute, because looking up a component calls `getpid()`."""
-
-    def grant_ended(self, grant: Any) -> None:
-        """This grant was broken, or its ttl is over. Called in the node thread."""
-
     def submit(self, request: Request) -> None:
         """Send a request for which nobody waits, if the node runs in this process. It never blocks or raises."""
 
@@ -196,6 +186,10 @@ class Node(Protocol):
 
     def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
         """Return this process's instance of a component class, creating it on first use."""
+
+    @property
+    def observer_settings(self) -> ClientSettings | None:
+        """The settings with which another client could reach the cluster, including its secrets."""
 
     @property
     def background(self) -> dict[Background, None]:

@@ -2,69 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Protocol
+from typing import NamedTuple, Protocol
 
-from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.core.base import Node
 from coordlib.api.core.routing import root_of, together
 from coordlib.errors import ClusterClosed, StaleGrant, UsageError
-from coordlib.ops.request import OpGen
-from coordlib.wire.messages import RequestKind
 
-__all__ = ["EncodedGuard", "Guard", "OpenGuard", "guard_of", "write_gen"]
+__all__ = ["EncodedGuard", "Fence", "Guard", "fence_of", "guard_of"]
 
 EncodedGuard = tuple[bytes, int] | None
 
 
+class Fence(NamedTuple):
+    """The condition that a lock on this node's shard is still held with this token."""
+
+    node: Node
+    key: bytes
+    token: int
+
+
 class Guard(Protocol):
-    """A grant of a lock of the same cluster."""
+    """The grant of a lock in the same cluster."""
 
-    @property
-    def token(self) -> int: ...
+    def fence(self) -> Fence: ...
 
-    def _guard(self) -> EncodedGuard: ...
 
-    @property
-    def _node(self) -> Node: ...
+def fence_of(guard: Guard, node: Node) -> Fence:
+    """
+    Check that a grant can guard a write on `node`, and return its fence.
+
+    Raises:
+        UsageError: It is not a grant, or it comes from another shard or cluster, where the same token means something else.
+        StaleGrant: Its cluster object was closed, or it is known to be lost.
+        NoQuorum: It comes from another cluster object, and one of the two does not know its cluster's identity yet.
+    """
+    if not hasattr(guard, "fence"):
+        raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}")
+    fence = guard.fence()
+    if root_of(fence.node) is not root_of(node):
+        try:
+            theirs = fence.node.cluster_uuid
+        except ClusterClosed as error:
+            raise StaleGrant(
+                "the lock was released because its cluster object was closed", token=fence.token
+            ) from error
+        if theirs != node.cluster_uuid:
+            raise UsageError("guard is a grant of another cluster: its lock protects nothing here")
+    together(node, fence.node)  # raises if the lock may be on another shard
+    return fence
 
 
 def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
-    """
-    Encode the guard of a write: (lock, token). The write is refused unless the lock still has this token.
-
-    Raises:
-        UsageError: It is no grant, or one of another cluster, whose locks may have the same names and tokens.
-        StaleGrant: Its handle was closed.
-        NoQuorum: It is a grant of another handle, and this one does not know its cluster yet.
-    """
+    """Encode the optional guard of a write as (lock, token). Raises as `fence_of` does."""
     if guard is None:
         return None
-    try:
-        encoded = guard._guard()
-        other = guard._node
-    except AttributeError:
-        raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}") from None
-    if root_of(other) is not root_of(node):
-        try:
-            theirs = other.cluster_uuid
-        except ClusterClosed as error:
-            message = "the handle that held the lock was closed, which released it"
-            raise StaleGrant(message, token=guard.token) from error
-        if theirs != node.cluster_uuid:
-            raise UsageError("guard is a grant of another cluster: its lock protects nothing here")
-    together(node, other)  # raises if the lock may be on another shard
-    return encoded
-
-
-class OpenGuard(tuple[bytes, int]):
-    """The guard of a kept lock. Its process lends the lock again only if `resolve` was called."""
-
-    resolve: Callable[[], object]
-
-
-def write_gen(node: Node, body: bytes, guard: EncodedGuard) -> OpGen[list[Any]]:
-    """Send the only command that has this guard. Returns the fields of the reply."""
-    results = yield from ask_gen(node, RequestKind.COMMAND, body)
-    if isinstance(guard, OpenGuard):
-        guard.resolve()
-    return results
+    fence = fence_of(guard, node)
+    return fence.key, fence.token

@@ -13,7 +13,6 @@ Invariant: a request for a name is sent only when the number of shards is known,
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from types import GeneratorType
@@ -47,6 +46,7 @@ __all__ = [
     "Shard",
     "ask_each_gen",
     "count_gen",
+    "index_of",
     "once_routable",
     "root_of",
     "sender",
@@ -76,6 +76,7 @@ class Shard:
         self.request_timeout_ms = root.request_timeout_ms
         self.drift_percent = root.drift_percent
         self.background = root.background
+        self.observer_settings = root.observer_settings
         self.shard = root.shard
         self.enter_loop = root.enter_loop
         self.component = root.component
@@ -116,10 +117,6 @@ class Shard:
         return self.driver.fresh_ms
 
     @property
-    def kept_locks(self) -> OrderedDict[Any, Any]:
-        return self.root.kept_locks
-
-    @property
     def loop(self) -> AbstractEventLoop:
         return self.root.loop
 
@@ -129,9 +126,6 @@ class Shard:
 
     def send(self, request: Request) -> None:
         self.node.send(request)
-
-    def grant_ended(self, grant: Any) -> None:
-        self.node.grant_ended(grant)
 
     def submit(self, request: Request) -> None:
         self.node.submit(request)
@@ -232,6 +226,10 @@ def sender(node: Node, home: Callable[[], Node] | None = None) -> RequestDriver:
 
 def root_of(node: Node) -> Node:
     return node.root if isinstance(node, Shard) else node
+
+
+def index_of(node: Node) -> int:
+    return node.index if isinstance(node, Shard) else 0
 
 
 def shard_for(node: Node, name: str, default_tag: str = "") -> Node:

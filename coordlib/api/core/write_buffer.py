@@ -10,18 +10,15 @@ Keys and values are encoded here: see `codec`. The commit is in `api.transaction
 
 from __future__ import annotations
 
-import sys
-import threading
-import weakref
-from collections.abc import Callable, Iterable
-from contextvars import ContextVar, Token
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordlib import fork
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span
-from coordlib.api.core.routing import root_of, together
+from coordlib.api.core.routing import together
+from coordlib.api.core.turns import Turn
 from coordlib.errors import (
     ForkedError,
     RevisionCompacted,
@@ -33,117 +30,13 @@ from coordlib.machine.commands import Part
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import FOREVER_MS, OpGen
+from coordlib.txn.transaction import StateChange
 from coordlib.wire.messages import RequestKind
 
-if TYPE_CHECKING:
-    from coordlib.api.core.turns import Turn
-    from coordlib.txn.transaction import StateChange
-
-__all__ = ["Enclosing", "WriteBuffer", "current_transaction", "enclosing", "innermost", "scan_gen"]
+__all__ = ["WriteBuffer", "scan_gen"]
 
 SCAN_ATTEMPTS_MAX: Final = 5
-Place = tuple[bytes, bytes]  # the name of a map, a key
-
-THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
-"""Whether a new thread starts with a copy of its creator's context. Python can do that since 3.14."""
-
-
-class Enclosing:
-    """
-    One block of a transaction, as the context of a thread or task has it. An inner block that joins has its own.
-
-    Attributes:
-        is_left: The block has ended. Copies of its context may still have it.
-        is_forgotten: The application has dropped the transaction without ending it, and has not been told yet.
-    """
-
-    def __init__(self, node: Node, buffer: WriteBuffer, transaction: Any, outer: Enclosing | None) -> None:
-        self.node = node
-        self.buffer = buffer
-        self.outer = outer
-        self.is_left = self.is_forgotten = False
-        # Weak while the block runs, so that a transaction notices when the application drops it.
-        self._transaction: Callable[[], Any] = weakref.ref(transaction)
-        self._thread = threading.current_thread()
-        self._token: Token[Enclosing | None] | None = None
-
-    @property
-    def transaction(self) -> Any:
-        """The outermost transaction of the block. See `api.transactions`."""
-        return self._transaction()
-
-    def enter(self) -> None:
-        """Make it the innermost block of this context."""
-        self._token = current_transaction.set(self)
-
-    def leave(self, transaction: Any) -> None:
-        """End the block. Idempotent. Blocks may end in any order, and in another context than they began in."""
-        self._transaction = lambda: transaction
-        self.is_left = True
-        found = current_transaction.get()
-        if found is self and not self.is_forgotten:
-            while found is not None and found.is_left and not found.is_forgotten:
-                found = found.outer
-            current_transaction.set(found)
-
-    def _drop(self) -> bool:
-        """Take it out of this context if the block began here. False: this is a copy, such as that of a task."""
-        if self._token is None:
-            return False
-        try:
-            current_transaction.reset(self._token)
-        except (ValueError, RuntimeError):  # another context; the token is used up
-            return False
-        return True
-
-    def _is_inherited(self) -> bool:
-        """Whether this context has it only because Python has copied the context for a new thread."""
-        thread: Any = threading.current_thread()
-        if thread is self._thread or getattr(thread, "_context", None) is None:
-            return False
-        _probe.set(mark := object())  # Python cannot name the current context
-        return thread._context.get(_probe) is mark
-
-
-current_transaction: ContextVar[Enclosing | None] = ContextVar("coordlib_transaction", default=None)
-"""The innermost block, of any node. Read it by `innermost`."""
-
-_probe: ContextVar[object] = ContextVar("coordlib_probe")
-
-
-def innermost() -> Enclosing | None:
-    """
-    The innermost block that the caller is in, of any node.
-
-    Raises:
-        UsageError: The caller was in a transaction that nobody can end. Now it no longer is.
-    """
-    while (found := current_transaction.get()) is not None:
-        if THREADS_INHERIT_CONTEXT and found._is_inherited():
-            current_transaction.set(None)
-        elif found.is_forgotten:
-            current_transaction.set(found.outer)
-            raise UsageError(
-                "this thread or task began a transaction, and dropped it without commit() or rollback(). That transaction "
-                "is rolled back, and this call did nothing. Use a `with` block, which always ends its transaction"
-            )
-        elif not (found.is_left and found._drop()):
-            break
-    return found
-
-
-def enclosing(node: Node) -> Enclosing | None:
-    """
-    The innermost transaction of this node that the caller is in. Transactions of other nodes may be nested in it.
-
-    The transaction uses the node's shard from now on. Raises as `innermost` and `WriteBuffer.use`.
-    """
-    found = innermost()
-    while found is not None and found.node is not root_of(node):
-        found = found.outer
-    if found is not None:
-        found.buffer.use(node)
-    return found
+Place = tuple[bytes, bytes]  # the name of a map, and a key
 
 
 def scan_gen(
@@ -186,47 +79,39 @@ def scan_gen(
     raise AssertionError("unreachable")
 
 
-class Savepoint:
-    """
-    The writes of a transaction at an earlier moment.
-
-    Attributes:
-        has_other_work: A task that is not inside of the savepoint has changed the transaction since then.
-    """
-
-    def __init__(self, *writes: dict[Any, Any]) -> None:
-        self.writes = [dict(each) for each in writes]
-        self.has_other_work = False
-
-
-_savepoints: ContextVar[Iterable[Savepoint]] = ContextVar("coordlib_savepoints", default=())
-"""The savepoints that this context has begun, as long as their blocks refer to them."""
-
-
 class WriteBuffer:
     """
     One transaction's view of the replicated state. For one thread or task at a time.
 
     Args:
-        why_read_only: The error text for a write, if writes are refused.
-    """
+        expires_ms: When the transaction times out.
+        turn: The turn of a decorated function.
+        why_read_only: The message for a write, if writes are refused.
 
-    locks: Any  # those of its transaction, which sets this: see `api.transactions.locks`
+    Attributes:
+        shard: The node for the names that it uses, as soon as it has used one.
+        refuse_use: Raises an error. It is set while the transaction has a resource that cannot prepare.
+        on_write: Called before each change, once the transaction has a savepoint.
+    """
 
     def __init__(
         self,
         node: Node,
         *,
         is_read_only: bool,
+        expires_ms: int = FOREVER_MS,
+        turn: Turn | None = None,
         why_read_only: str = "this transaction was begun with read_only=True, and cannot write",
     ) -> None:
         self.is_read_only = is_read_only
-        self.has_ended = False
-        self.expires_ms = FOREVER_MS  # the end of the transaction's timeout
-        self.shard = node  # of its names, as soon as it has one
-        self.turn: Turn | None = None  # only of a decorated function
-        self.refuse_use: Callable[[], None] | None = None  # raises; set while a resource cannot prepare
-        self.savepoints: set[Savepoint] = set()  # that have not ended
+        self.is_closed = False
+        self.expires_ms = expires_ms
+        self.shard = node
+        self.refuse_use: Callable[[], None] | None = None
+        self.on_write: Callable[[], None] | None = None
+        self._turn = None if is_read_only else turn
+        if self._turn is not None:
+            self._turn.may_wait = True
         self._subject: Part | None = None  # of the conflict that a read has met
         self._node = node
         self._why_read_only = why_read_only
@@ -250,14 +135,18 @@ class WriteBuffer:
         Raises:
             UsageError: It has a name that may be on another shard.
         """
-        if not self.has_ended:
+        if not self.is_closed:
             self.shard = together(self.shard, node)
 
     def lock_taken(self) -> None:
         """A value that is read again under the lock must be the present one."""
         self._has_older_reads = self._pin is not None
-        if self.turn is not None:
-            self.turn.may_wait = False  # the holder of the turn may need the lock
+        self.stop_waiting_for_turns()
+
+    def stop_waiting_for_turns(self) -> None:
+        """Note that the transaction now holds something that the holder of a turn may need."""
+        if self._turn is not None:
+            self._turn.may_wait = False
 
     # -- reading
 
@@ -313,7 +202,7 @@ class WriteBuffer:
 
     def _read_gen(self, conditions: list[Part], question: Part | None) -> OpGen[list[Any]]:
         """Ask `Transactions.read`. If another caller has the turn for the question, wait for the turn first."""
-        turn = self.turn
+        turn = self._turn
         if turn is not None and question is not None and (is_free := turn.check_for(question)):
             body = Transactions.read.encode([*conditions, is_free], question)
             reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
@@ -432,13 +321,15 @@ class WriteBuffer:
         self._check_usable()
         if self.is_read_only:
             raise UsageError(self._why_read_only)
-        self.note_change()
+        if self.on_write is not None:
+            self.on_write()
         if guard is not None:
             self._guards[guard] = None
 
     def guard(self, guard: tuple[bytes, int]) -> None:
         self._check_usable()
-        self.note_change()
+        if self.on_write is not None:
+            self.on_write()
         self._guards[guard] = None
 
     def _check_usable(self) -> None:
@@ -457,7 +348,7 @@ class WriteBuffer:
                 "this process was forked inside a transaction, which belongs to the parent process. Begin another one "
                 "here, or start child processes before the block"
             )
-        if self.has_ended:
+        if self.is_closed:
             raise UsageError(
                 "the transaction has ended, but this code is still in it. Begin a task that outlives the block before it, "
                 "or with context=contextvars.Context(); or ask for propagation='requires_new'"
@@ -471,23 +362,18 @@ class WriteBuffer:
 
     # -- savepoints and the end
 
-    def save(self) -> Savepoint:
-        """Begin a savepoint. To end it, remove it from `savepoints`."""
-        savepoint = Savepoint(self._writes, self._expiries, self._guards, self._parts)
-        _savepoints.set(weakref.WeakSet([savepoint, *_savepoints.get()]))
-        self.savepoints.add(savepoint)
-        return savepoint
+    def copy_writes(self) -> tuple[dict[Any, Any], ...]:
+        return self._writes.copy(), self._expiries.copy(), self._guards.copy(), self._parts.copy()
 
-    def restore(self, savepoint: Savepoint) -> None:
-        """Undo the writes since `save`. Reads stay, and stay conditions of the commit."""
-        self._writes, self._expiries, self._guards, self._parts = savepoint.writes
-        self.note_change()
+    def restore_writes(self, copy: tuple[dict[Any, Any], ...]) -> None:
+        """Undo the writes since `copy_writes`. The reads remain conditions of the commit."""
+        self._writes, self._expiries, self._guards, self._parts = copy
+        if self.on_write is not None:
+            self.on_write()
 
-    def note_change(self) -> None:
-        """The caller changes something that a savepoint would undo. A thread with `tx.map` counts as inside of them all."""
-        if self.savepoints and current_transaction.get() is not None:
-            for savepoint in self.savepoints.difference(_savepoints.get()):
-                savepoint.has_other_work = True
+    def close(self) -> None:
+        """Refuse further reads and writes."""
+        self.is_closed = True
 
     @property
     def is_used(self) -> bool:
@@ -520,9 +406,6 @@ class WriteBuffer:
 
     def change(self, *, has_branches: bool) -> StateChange:
         """The guards, conditions and writes of the commit. Reads alone need no conditions: they were at one revision."""
-        with fork.importing:
-            from coordlib.txn.transaction import StateChange  # loaded with the first commit
-
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards)) if self._guards else StateChange()
         conditions = self._read_conditions().values()

@@ -1,6 +1,7 @@
 """
-Locks on the caller's side. The members' side is `coordlib.machine.locks`.
+The caller's side of locks. The replicated side is `coordlib.machine.locks`.
 
-Begin with `lock`. `grants` has what a holder gets, `holds` says what a release ends, and `kinds` has the reentrant and shared
-locks. `cache` and `recall` are for `keep=True` alone.
+Start with `lock`, which follows a lock from `with` to the request and back. `spec` validates the arguments, `grants`
+documents what a holder receives, and `kinds` adds reentrant locks, semaphores and read-write locks. `inspection` has the
+operations that look at a lock or break it, and `locked` is the decorator.
 """

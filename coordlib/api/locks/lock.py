@@ -1,32 +1,41 @@
-"""Locks: first come, first served; fenced by tokens; bound to the session of this process.
+"""
+A lock, from `with cluster.lock("x")` to the request and back.
 
-`_LockBase` has the operations of every kind of lock. `Lock` and `AsyncLock` run them for threads and for tasks. `kinds`
-and `cache` build on these three. `grants` has what a holder gets, and `holds` says what a release ends.
+Three kinds of objects take part:
 
-To follow an acquisition, read `Lock._acquire`, `_acquire_gen`, `_try_gen`, `_claim_gen` and `_wait_gen`.
-In a transaction, `transactions.locks` decides when these steps run, and keeps the grant.
+* A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
+* An `Acquisition` is one attempt to get the lock from the cluster and, if that succeeds, the application's `Grant`.
+* A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly one.
+  It is released when its last hold has ended and no transaction retains it (see `LockKeeper`).
+
+Entering a block runs `Lock.__enter__`, `_LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
+`Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
+requests, so that threads, tasks and the simulator run the same code (see `coordlib.ops.request`).
+
+Invariant: this process asks the cluster to release a lock only after its grant has stopped reporting "held".
 """
 
 from __future__ import annotations
 
-import functools
+import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, cast
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Final, Protocol
+from weakref import WeakSet, ref
 
-from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, AsyncBlock, Node, ask_gen
-from coordlib.api.core.blocks import watched_exit
-from coordlib.api.core.codec import encode_name
-from coordlib.api.core.routing import root_of, shard_for, together
-from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, current_transaction, innermost
-from coordlib.api.locks.grants import Grant, GrantCallback, _Limit, cancel_task, check_callback
-from coordlib.api.locks.holds import Hold, Holds
-from coordlib.api.locks.recall import RECALL_MS, is_taken_gen
-from coordlib.config import milliseconds, plain_name
+from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, AsyncBlock, Node, Token
+from coordlib.api.core.guards import Fence
+from coordlib.api.locks import inspection
+from coordlib.api.locks.grants import Grant, GrantCallback, GrantCallbacks, GrantState
+from coordlib.api.locks.inspection import Contender, LockInfo
+from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import (
     CommitTimeout,
-    ConfigError,
     CoordError,
     DefiniteError,
     FlavourError,
@@ -36,12 +45,13 @@ from coordlib.errors import (
     LockLost,
     LockTimeout,
     NoQuorum,
+    NotHolder,
     SessionExpired,
     StaleGrant,
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.machine.locks import DELAY_MS_MAX, NAMES_MAX, AcquisitionState, Demand, Locks, Terms
+from coordlib.machine.locks import AcquisitionState, Locks
 from coordlib.ops.request import (
     FOREVER_MS,
     Expiry,
@@ -49,6 +59,7 @@ from coordlib.ops.request import (
     Interruption,
     OpGen,
     Pause,
+    PiggybackedCommand,
     Request,
     SessionState,
     SessionView,
@@ -56,763 +67,927 @@ from coordlib.ops.request import (
 )
 from coordlib.wire.messages import RequestKind
 
-if TYPE_CHECKING:
-    from asyncio import Task
-
-    from coordlib.api.locks.grants import Owner
-
-__all__ = ["AsyncLock", "Contender", "Lock", "LockInfo", "LockName", "LockOptions"]
+__all__ = [
+    "Acquisition",
+    "AsyncLock",
+    "Hold",
+    "Lock",
+    "LockKeeper",
+    "Owner",
+    "cancel_task",
+    "context_holds",
+    "enter_keeper",
+]
 
 log = logging.getLogger("coordlib")
-WAIT_MS_MAX: Final = 10 * 365 * 86_400_000
-BREAK_LOOK_SECONDS: Final = 0.05
-_PLAIN: Final = Terms()
-LockName = str | Callable[..., str]
-_encode_cached = functools.lru_cache(maxsize=1024)(encode_name)  # programs use few names, many times
+
+LOST_HOLDS_MAX: Final = 100
+"""The number of acquisitions that a lock object remembers after they were lost without being released."""
+
+Owner = threading.Thread | asyncio.Task[Any]
 
 
-class LockOptions(TypedDict, total=False):
-    """The options of every kind of lock. See `Cluster.lock`."""
-
-    timeout: float | None
-    ttl: float | None
-    delay: float
-    on_lost: GrantCallback | None
-    on_suspended: GrantCallback | None
+# --- the acquisition --------------------------------------------------------------------------------------
 
 
-class LockInfo(NamedTuple):
-    """The oldest holder of a lock, by the name of its process, and the number of waiters."""
-
-    owner: str  # empty if it is free
-    token: int
-    waiters: int
-
-
-class Contender(NamedTuple):
+class _State(Enum):
     """
-    A holder of a lock, or a waiter.
+    The life cycle of an acquisition.
+
+    ::
+
+        IDLE ──▶ REQUESTED ──▶ QUEUED ──▶ HELD ──▶ RELEASING ──▶ RELEASED
+         ▲           │            │        │           ▲
+         └───────────┴─ withdrawn ┘        └──▶ BROKEN or EXPIRED
+
+    A free lock skips QUEUED. An acquisition is also lost when its session ends, which is read from the session itself.
+    """
+
+    IDLE = auto()  # the cluster has no request, or it has been withdrawn
+    REQUESTED = auto()
+    QUEUED = auto()
+    HELD = auto()
+    BROKEN = auto()  # by `break_`, in any process
+    EXPIRED = auto()  # its ttl ran out
+    RELEASING = auto()  # no longer in use, but the release has not been confirmed or queued yet
+    RELEASED = auto()
+
+
+class Acquisition(Grant):
+    """
+    One attempt to get a lock and, once granted, the state of that grant. Applications see only the methods of `Grant`.
+
+    One thread or task runs `acquire_gen`. All other methods are thread-safe.
 
     Attributes:
-        owner: The name of its process. Empty if the process has died.
-        state: "holding", "waiting", "keeping" (with `keep=True`: its process may not use it now), "broken" (it has
-            not confirmed that yet), "delayed" (it has died, see `delay=`), or "finishing" (it has left, but a database has
-            not finished its transaction).
-        token, held_seconds: 0 for a waiter.
+        owner: The thread or task that asked for the lock.
+        timeout: The number of seconds to wait for other holders, or None for no limit.
+        deadline_ms: When that wait ends, on the node's clock.
+        has_cancelled_task: Whether `cancel_task` has cancelled the holder, whose block then raises `LockLost`.
     """
 
-    owner: str
-    state: str
-    token: int
-    held_seconds: float
+    def __init__(self, spec: LockSpec, timeout: float | None, owner: Owner | None = None) -> None:
+        self.spec = spec
+        self.name = spec.name
+        self.owner = owner
+        self.timeout = timeout
+        self.deadline_ms = FOREVER_MS if timeout is None else spec.node.clock() + wait_ms(timeout)
+        self.has_cancelled_task = False
+        self._node = spec.node
+        # Guards `_state`, `_users` and `_expires_ms`; never held while waiting.
+        self._mutex = threading.RLock()
+        self._state = _State.IDLE
+        self._users: list[Hold | LockKeeper] = []
+        self._token = 0
+        self._expires_ms = FOREVER_MS  # the end of the ttl, once that has started
+        self._request = Request(RequestKind.COMMAND, b"")  # the cluster knows the acquisition by this command
+        self._wait: Request | None = None
+        self._is_cancelled = False
+        self._callbacks: GrantCallbacks | None = None
 
-
-class _TimeoutTooLarge(ConfigError, OverflowError):
-    """threading.Lock raises an OverflowError."""
-
-
-class _Attempt:
-    """One call of `acquire`, as `cancel` and the clean-up after an interrupt see it."""
-
-    owner: Owner | None = None
-    deadline_ms: int | None = None
-    ask: Request | None = None
-    wait: Request | None = None
-    limit: _Limit | None = None  # only with a ttl
-    grant: Grant | None = None
-    is_cancelled = False
-    holds_more = False  # its owner has held another lock while it waited
+    def repeat(self) -> Acquisition:
+        """Return a new acquisition with the same arguments."""
+        return Acquisition(self.spec, self.timeout, self.owner)
 
     @property
-    def may_go_on(self) -> bool:
-        """After an outage, or the end of its session."""
-        view = None if self.ask is None else self.ask.view
-        return not self.holds_more and (view is None or view.state is not SessionState.CLOSED)
+    def session(self) -> SessionView:
+        """The session in which the lock was requested."""
+        assert self._request.view is not None
+        return self._request.view
+
+    # -- acquiring
+
+    def acquire_gen(self) -> OpGen[None]:
+        """
+        Ask for the lock until it is granted or the deadline passes, trying again after an outage or in a new session.
+
+        Raises `LockTimeout`, `LockCancelled`, or an error of `Lock.acquire`. The request is withdrawn after any error.
+        """
+        if self.spec.on_lost or self.spec.on_suspended:
+            self._callbacks = self._node.component(GrantCallbacks)
+        is_in_doubt = False  # whether an earlier request may hold the lock until its withdrawal arrives
+        while True:
+            try:
+                return (yield from self.attempt_gen())
+            except LockTimeout as error:
+                if is_in_doubt:
+                    error.add_note("After an outage, the holder may also be a lost session of this process.")
+                raise
+            except (NoQuorum, IndeterminateError, SessionExpired) as error:
+                self.check_cancelled()
+                if not self._may_retry():
+                    if is_in_doubt and isinstance(error, NoQuorum):
+                        raise self._unconfirmed_withdrawal() from error
+                    raise
+                is_in_doubt = is_in_doubt or not isinstance(error, NoQuorum)
+                self._warn("wait.stalled", f"still waiting after an error: {error}")
+            yield Pause(RETRY_INTERVAL_SECONDS)
+            self.check_cancelled()
+
+    def _may_retry(self) -> bool:
+        session = self._request.view
+        if session is not None and session.state >= SessionState.LOST:
+            # If the caller has lost another lock with that session, it must find out instead of continuing.
+            held = [hold for hold in context_holds() if hold.is_open and hold.owner is self.owner]
+            if session.state is SessionState.CLOSED or any(
+                hold.acquisition.session is session for hold in held
+            ):
+                return False
+        return self._node.clock() < self.deadline_ms
+
+    def attempt_gen(self) -> OpGen[None]:
+        """Take one place in the queue and wait there, without retrying."""
+        try:
+            self._become_held((yield from self._request_token_gen()))
+        except BaseException:
+            self.abandon()
+            raise
+
+    def _request_token_gen(self) -> OpGen[int]:
+        spec, node, may_wait = self.spec, self._node, self.timeout != 0
+        if len(spec.keys) == spec.permits == 1 and not spec.delay_ms:
+            body = Locks.acquire.encode(spec.keys[0], may_wait)  # the short form, for the most common case
+        else:
+            body = Locks.claim.encode(spec.keys, may_wait, spec.permits, spec.delay_ms)
+        request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
+        with self._mutex:
+            self._state, self._request = _State.REQUESTED, request
+            self._wait, self._expires_ms = None, FOREVER_MS
+        if spec.ttl_ms is not None:
+            # Start the timer first, because the caller may already hang when the lock is granted.
+            yield Expiry(request, self._release_command, partial(self._check_ttl, request, spec.ttl_ms))
+        try:
+            is_granted, token, _ = commands.decode_reply((yield request))
+        except DefiniteError:
+            self._state = _State.IDLE
+            raise
+        if is_granted:
+            return int(token)
+        if may_wait:
+            return (yield from self._wait_in_queue_gen())
+        self._state = _State.IDLE
+        raise LockTimeout(f"lock {self.name!r} is held by {self._describe_holder()}", lock=self.name)
+
+    def _wait_in_queue_gen(self) -> OpGen[int]:
+        session, sequence = self.session, self._request.sequence
+        query = Locks.acquisition.encode(self.spec.keys[0], session.session_id, sequence)
+        wait = GrantWait(RequestKind.WAIT, query, self.deadline_ms, sequence=sequence, view=session)
+        with self._mutex:
+            self._state, self._wait = _State.QUEUED, wait
+            if self._is_cancelled:
+                wait.deadline_ms = 0
+        try:
+            state, token, _ = commands.decode_reply((yield wait))
+        except NoQuorum:  # this is how a wait ends at its deadline, and after `cancel`
+            yield from self._leave_queue_gen()
+            self.check_cancelled()
+            raise LockTimeout(
+                f"lock {self.name!r} was not granted within {self.timeout or 0:g} s, and the request was withdrawn: it is "
+                f"held by {self._describe_holder()}",
+                lock=self.name,
+            ) from None
+        if state != AcquisitionState.HELD:
+            self._state = _State.IDLE
+            raise StaleGrant(f"the place in the queue of lock {self.name!r} was taken away", lock=self.name)
+        return int(token)
+
+    def _leave_queue_gen(self) -> OpGen[None]:
+        try:
+            yield self.release_request(self._node.request_timeout_ms)
+        except SessionExpired:
+            pass  # which has removed it from the queue as well
+        except CoordError as error:
+            raise self._unconfirmed_withdrawal() from error
+        self._state = _State.IDLE
+
+    def _become_held(self, token: int) -> None:
+        session, sequence, now = self.session, self._request.sequence, self._node.clock()
+        with self._mutex:
+            # Register before checking, so that the node thread reports any loss that the checks miss.
+            session.grants[sequence] = self
+            is_broken = session.notices.get(sequence, (0, False))[1]
+            if is_broken or now >= self._expires_ms or not session.is_valid(now):
+                error_class = StaleGrant if is_broken else SessionExpired
+                raise error_class(
+                    f"lock {self.name!r} was granted, but lost before this process could use it"
+                )
+            if self.spec.ttl_ms is not None:
+                self._expires_ms = min(self._expires_ms, now + self.spec.ttl_ms)
+            self._state, self._token = _State.HELD, token
+
+    def cancel(self) -> None:
+        """Make `acquire_gen` raise `LockCancelled`, unless the lock is granted first."""
+        with self._mutex:
+            self._is_cancelled = True
+            if self._wait is not None:
+                self._node.submit(Interruption(self._wait))
+
+    def check_cancelled(self) -> None:
+        if self._is_cancelled:
+            raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
+
+    def _describe_holder(self) -> str:
+        for other in list(self.session.grants.values()):
+            if isinstance(other, Acquisition) and not set(other.spec.keys).isdisjoint(self.spec.keys):
+                match [hold.owner for hold in other.holds]:
+                    case [*_, threading.Thread() as thread]:
+                        return f"this process (thread {thread.name!r})"
+                    case [*_, asyncio.Task() as task]:
+                        return f"this process (task {task.get_name()!r})"
+                return "this process"
+        return "another process"
+
+    def _unconfirmed_withdrawal(self) -> CommitTimeout:
+        return CommitTimeout(
+            f"lock {self.name!r} was not granted in time, and the cluster has not confirmed the withdrawal. The request may "
+            "block others until the withdrawal arrives or its session expires",
+            lock=self.name,
+        )
+
+    # -- holding: the methods of `Grant`
+
+    @property
+    def token(self) -> Token:
+        return Token(self._token)
+
+    @property
+    def state(self) -> str:
+        state, session, now = self._state, self.session, self._node.clock()
+        if state in (_State.RELEASING, _State.RELEASED):
+            return GrantState.RELEASED
+        if state is not _State.HELD or now >= self._expires_ms or not session.is_valid(now):
+            return GrantState.LOST
+        return GrantState.SUSPENDED if session.state is SessionState.SUSPENDED else GrantState.HELD
+
+    def remaining(self) -> float:
+        if self.state in (GrantState.RELEASED, GrantState.LOST):
+            return 0.0
+        return max(0, min(self._expires_ms, self.session.valid_until_ms) - self._node.clock()) / 1000
+
+    def ensure_held(self) -> None:
+        state = self.state
+        if state == GrantState.RELEASED:
+            raise StaleGrant(f"lock {self.name!r} was released", token=self._token)
+        if state == GrantState.LOST:
+            raise StaleGrant(self._describe_loss(), token=self._token)
+
+    def _describe_loss(self) -> str:
+        lock = f"lock {self.name!r} (token {self._token})"
+        if self.session.state is SessionState.INHERITED:
+            return f"{lock} belongs to the parent process: acquire it again in this one"
+        if self.session.state is SessionState.CLOSED:
+            return f"{lock} was released because its cluster object was closed"
+        if self._state is _State.BROKEN:
+            cause = "was broken"
+        elif self.spec.ttl_ms is not None and self._node.clock() >= self._expires_ms:
+            cause = f"was neither released nor extended within its ttl of {self.spec.ttl_ms / 1000:g} s"
+        else:
+            cause = "was lost because this process could not reach the cluster in time"
+        return f"{lock} {cause}, and another process may hold it now"
+
+    def extend(self) -> None:
+        if self.spec.ttl_ms is None:
+            raise UsageError(f"lock {self.name!r} has no ttl to extend: it is held until it is released")
+        with self._mutex:
+            self.ensure_held()
+            self._expires_ms = self._node.clock() + self.spec.ttl_ms
+
+    def fence(self) -> Fence:
+        if self.spec.ttl_ms is not None or self._state is _State.BROKEN:
+            self.ensure_held()  # the cluster would accept the token until our release arrives
+        return Fence(self._node, self.spec.keys[0], self._token)
+
+    # -- holding: calls from the node thread
+
+    def session_changed(self, state: SessionState) -> None:
+        """See `GrantListener`."""
+        with self._mutex:
+            if self._state is not _State.HELD:
+                return
+        if state is SessionState.SUSPENDED:
+            self._report(
+                "suspended", "the cluster is not answering, so it may soon be lost", self.spec.on_suspended
+            )
+        elif state is SessionState.LOST:
+            self._report("lost", "lost, because its session has expired", self.spec.on_lost)
+
+    def broken(self) -> None:
+        """See `GrantListener`."""
+        with self._mutex:
+            if self._state is not _State.HELD:
+                return
+            self._state = _State.BROKEN
+        self._send_release()
+        self._report("lost", "lost, because it was broken", self.spec.on_lost)
+
+    def _check_ttl(self, request: Request, ttl_ms: int, now: int) -> int:
+        """Return when to check again, as `Expiry` describes. Returning `now` makes the node thread release the lock."""
+        with self._mutex:
+            is_pending = self._state in (_State.REQUESTED, _State.QUEUED)
+            has_session = request.view is None or request.view.state < SessionState.LOST
+            if request is not self._request or not (
+                has_session and (is_pending or self._state is _State.HELD)
+            ):
+                return FOREVER_MS
+            if self._expires_ms == FOREVER_MS:
+                reply = (self._wait or request).reply
+                if reply is None or commands.decode_reply(reply)[0] not in (True, AcquisitionState.HELD):
+                    return now + ttl_ms // 4
+                self._expires_ms = now + ttl_ms  # granted, but the caller has not run since
+            if now < self._expires_ms or is_pending:
+                return self._expires_ms
+            self._state = _State.EXPIRED
+        self._retire()
+        self._report("lost", "lost, because it was not extended within its ttl", self.spec.on_lost)
+        return now
+
+    def _report(self, event: str, message: str, callback: GrantCallback | None) -> None:
+        self._warn(f"lock.{event}", f"token {self._token}: {message}")
+        if callback is not None and self._callbacks is not None:
+            self._callbacks.call_soon(callback, self)
+
+    def _warn(self, event: str, message: str) -> None:
+        log.warning("lock %r: %s", self.name, message, extra={"event": event, "lock": self.name})
+
+    # -- releasing
+
+    @property
+    def holds(self) -> list[Hold]:
+        """The application's open holds, oldest first."""
+        return [user for user in self._users.copy() if isinstance(user, Hold)]
+
+    def is_used_by(self, user: Hold | LockKeeper) -> bool:
+        return user in self._users
+
+    def retain(self, user: Hold | LockKeeper) -> bool:
+        """Keep the lock until `user` is dropped. Return False if it has already been released."""
+        with self._mutex:
+            if self._state in (_State.RELEASING, _State.RELEASED):
+                return False
+            if user not in self._users:
+                self._users.append(user)
+            return True
+
+    def drop(self, user: Hold | LockKeeper) -> int | None:
+        """
+        Undo `retain`. Return the number of remaining users, or None if `user` was not one of them.
+
+        After 0, the grant reports "released", and the caller must run `release_gen` or call `abandon`.
+        """
+        with self._mutex:
+            if user not in self._users:
+                return None
+            self._users.remove(user)
+            if not self._users:
+                self._state = _State.RELEASING
+            return len(self._users)
+
+    def release_gen(self) -> OpGen[bool]:
+        """Release the lock and wait for the confirmation. Return False if the cluster reports that it was no longer held."""
+        self._state = _State.RELEASING
+        try:
+            (was,) = commands.decode_reply((yield self.release_request(self._node.request_timeout_ms)))
+        except (DefiniteError, IndeterminateError):
+            self.abandon()
+            if self.session.state >= SessionState.LOST:
+                return False
+            self._warn(
+                "lock.release-late", "the release is not confirmed yet, and is retried in the background"
+            )
+            return True
+        except BaseException:
+            self.abandon()
+            raise
+        self.confirm_release()
+        return bool(was == AcquisitionState.HELD)
+
+    def release_request(self, timeout_ms: int) -> Request:
+        """Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it."""
+        body, deadline_ms = self._release_command(self._request.sequence), self._node.clock() + timeout_ms
+        return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
+
+    def confirm_release(self) -> None:
+        """Record that the cluster has answered `release_request`."""
+        self._retire()
+        self._state = _State.RELEASED
+
+    def abandon(self) -> None:
+        """
+        Withdraw or release the acquisition in the background, unless it is still in use.
+
+        This is the clean-up after any error or interrupt, so it is valid in every state, and can be repeated.
+        """
+        with self._mutex:
+            if self._users or self._state in (_State.IDLE, _State.RELEASED):
+                return
+            if self._state in (_State.REQUESTED, _State.QUEUED):
+                self._retire()
+                self._node.submit(Withdrawal(self._request, self._release_command))
+                self._state = _State.IDLE
+            else:
+                self._state = _State.RELEASING
+                self._send_release()
+                self._state = _State.RELEASED
+
+    def _send_release(self) -> None:
+        """Hand the release to the node thread, which retries until it is confirmed or the session has ended."""
+        self._retire()
+        if self.session.state < SessionState.LOST:
+            self._node.submit(PiggybackedCommand(self._release_command(self._request.sequence), self.session))
+
+    def _retire(self) -> None:
+        """Stop receiving calls from the node thread. This runs at least once for each request that was granted."""
+        if self._request.view is not None:
+            self._request.view.grants.pop(self._request.sequence, None)
+
+    def _release_command(self, sequence: int) -> bytes:
+        return Locks.release.encode(self.spec.keys[0], sequence)
 
 
-def _wait_ms(timeout: float) -> int:
-    if isinstance(timeout, int | float) and timeout > WAIT_MS_MAX / 1000:
-        if timeout > threading.TIMEOUT_MAX:
-            raise _TimeoutTooLarge(f"timeout {timeout!r} is too large: leave it out to wait without a limit")
-        return WAIT_MS_MAX
-    return milliseconds(timeout, "timeout", low=0, high=WAIT_MS_MAX)
+def cancel_task(grant: Grant) -> None:
+    """
+    Cancel the asyncio task that holds a lock. Pass this function as `on_lost=`.
+
+    The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of `CancelledError`.
+    A task that has released the lock in the meantime is not cancelled.
+
+    .. versionadded:: 0.1
+    """
+    if not isinstance(grant, Acquisition):
+        return
+
+    def cancel(hold: Hold, task: asyncio.Task[Any]) -> None:
+        if hold.is_open:
+            grant.has_cancelled_task = task.cancel()
+
+    for hold in grant.holds[:1]:
+        if isinstance(hold.owner, asyncio.Task):
+            with suppress(RuntimeError):  # the loop has been closed, along with its tasks
+                hold.owner.get_loop().call_soon_threadsafe(cancel, hold, hold.owner)
 
 
-def _ttl_ms(ttl: float | None) -> int | None:
-    return None if ttl is None else milliseconds(ttl, "ttl", low=100, high=WAIT_MS_MAX)
+# --- who uses an acquisition: holds and transactions ------------------------------------------------------
+
+
+class LockKeeper(Protocol):
+    """A transaction, as locks see it. It retains the locks that are used inside it until it has finished."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it still takes locks."""
+
+    def applies_to(self, node: Node) -> bool:
+        """Return True if the caller is inside this transaction, and it belongs to the cluster object of `node`."""
+
+    def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
+        """Begin `hold` on an acquisition of this lock that the transaction already has, or else on `acquisition`."""
+
+    def keep(self, acquisition: Acquisition) -> None:
+        """Retain an acquisition until the transaction has finished."""
+
+
+_keepers: ContextVar[tuple[LockKeeper, ...]] = ContextVar("coordlib_lock_keepers", default=())
+# Weak, because a hold can end in another context, and a lost one may never be ended.
+_holds: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds", default=())
+
+
+def enter_keeper(keeper: LockKeeper) -> None:
+    """Offer the locks of the current context to `keeper`, for as long as it is open."""
+    _keepers.set((*[other for other in _keepers.get() if other.is_open and other is not keeper], keeper))
+
+
+def _current_keeper(node: Node) -> LockKeeper | None:
+    for keeper in reversed(_keepers.get()):
+        if keeper.applies_to(node):
+            return keeper
+    return None
+
+
+def context_holds() -> list[Hold]:
+    """Return the holds that the caller is inside of, oldest first. A task inherits those of the code that created it."""
+    holds = [reference() for reference in _holds.get()]
+    return [hold for hold in holds if hold is not None and (hold.is_block or hold.is_open)]
+
+
+class Hold:
+    """
+    One use of an acquisition by the application.
+
+    Attributes:
+        lock: The object through which it was acquired.
+        owner: The thread or task that began it.
+        is_block: Whether a `with` block is running that will end it.
+    """
+
+    def __init__(
+        self, lock: object, owner: Owner | None, acquisition: Acquisition, *, is_block: bool
+    ) -> None:
+        self.lock = lock
+        self.owner = owner
+        self.acquisition = acquisition
+        self.is_block = is_block
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it still has to be released, which is true even if the lock was lost."""
+        return self.acquisition.is_used_by(self)
+
+    def begin(self, acquisition: Acquisition) -> None:
+        """Start using `acquisition`. A block begins again if its lock is released and acquired inside it."""
+        if acquisition is not self.acquisition:
+            if self.is_open:
+                self.abandon()  # the lost grant that this one replaces
+            self.acquisition = acquisition
+        _holds.set((*[ref(hold) for hold in context_holds() if hold is not self], ref(self)))
+        if not acquisition.retain(self):
+            acquisition.ensure_held()  # raises, because another thread has just released it
+
+    def release_gen(self, *, wait: bool = True) -> OpGen[bool]:
+        """
+        End this hold, and release the lock if nothing else uses it. Return False if the hold had already ended.
+
+        Raises `LockLost` if the lock was lost, and `ForkedError` if it belongs to the parent process.
+        """
+        acquisition = self.acquisition
+        if acquisition.session.state is SessionState.INHERITED:
+            raise ForkedError(
+                f"lock {acquisition.name!r} belongs to the parent process: acquire it again in this one"
+            )
+        if (keeper := _current_keeper(acquisition.spec.node)) is not None and self.is_open:
+            keeper.keep(acquisition)
+        was_held = acquisition.state != GrantState.LOST
+        users = acquisition.drop(self)
+        if users is None:
+            return False
+        if users == 0 and wait:
+            was_held &= yield from acquisition.release_gen()
+        elif users == 0:
+            acquisition.abandon()
+        if not was_held:
+            raise LockLost(
+                f"lock {acquisition.name!r} (token {acquisition.token}) was lost before it was released, so another "
+                "process may have held it in the meantime",
+                token=acquisition.token,
+            )
+        return True
+
+    def abandon(self) -> None:
+        """End this hold without waiting or raising. It can be repeated."""
+        if self.acquisition.session.state is not SessionState.INHERITED:
+            self.acquisition.drop(self)
+            self.acquisition.abandon()
+
+
+# --- the lock ---------------------------------------------------------------------------------------------
 
 
 class _LockBase:
-    """What all kinds of locks share, for threads and for tasks."""
+    """The logic that `Lock` and `AsyncLock` share: acquiring, and choosing the hold that a release or an exit ends."""
 
-    _base: Grant | None = None  # the grant that this handle upgrades or downgrades
+    _nests = False  # whether one thread or task can have several holds at once
 
-    def __init__(
-        self,
-        node: Node,
-        name: str,
-        timeout: float | None = None,
-        on_lost: GrantCallback | None = None,
-        on_suspended: GrantCallback | None = None,
-        ttl: float | None = None,
-        delay: float = 0,
-    ) -> None:
-        self.name = name = plain_name(name)
-        self._node = node if node.shard_count == 1 else shard_for(node, name)  # saves a call
-        # Only a str is surely hashable. Anything else gets the error of `encode_name`.
-        encode = _encode_cached if type(name) is str else encode_name
-        self._lock_name = encode(name, "lock")
-        self._names = [self._lock_name]
-        self._terms = (
-            _PLAIN if delay == 0 else Terms(delay_ms=milliseconds(delay, "delay", low=0, high=DELAY_MS_MAX))
-        )
-        self._timeout = timeout
-        if timeout is not None:
-            _wait_ms(timeout)
-        self._ttl_ms = _ttl_ms(ttl)
-        if on_lost is not None:
-            check_callback("on_lost", on_lost)
-        if on_suspended is not None:
-            check_callback("on_suspended", on_suspended)
-        if on_lost is cancel_task and isinstance(self, Lock):
-            raise FlavourError(
-                "a thread cannot be cancelled: on_lost=cancel_task needs a lock of an AsyncCluster"
-            )
-        self._on_lost = on_lost
-        self._on_suspended = on_suspended
-        self._grant: Grant | None = None
-        self._attempts: dict[_Attempt, None] = {}
-        self._holds = self._new_holds()
-
-    def _new_holds(self) -> Holds:
-        return Holds(self.name, counts=False)
-
-    @classmethod
-    def _of_all(cls, node: Node, names: Iterable[str], options: LockOptions) -> Self:
-        """One handle for several locks."""
-        if isinstance(names, str | bytes) or not isinstance(names, Iterable):
-            raise UsageError(f"multilock takes a list of names; got {names!r}")
-        by_bytes = {encode_name(name, "lock"): plain_name(name) for name in names}
-        if not 1 <= len(by_bytes) <= NAMES_MAX:
-            raise UsageError(f"multilock takes 1 to {NAMES_MAX} names; got {len(by_bytes)}")
-        lock = cls(node, by_bytes[min(by_bytes)], **options)
-        for name in by_bytes.values():
-            lock._node = together(lock._node, shard_for(node, name))
-        lock._names = sorted(by_bytes)
-        lock.name = lock._holds.name = ", ".join([by_bytes[name] for name in lock._names])
-        return lock
-
-    def _permitting(self, permits: int, base: Grant | None = None) -> Self:
-        """Finish a new handle for a semaphore, a reader, or a change of mode. See `Terms`."""
-        self._terms = self._terms._replace(permits=permits, beside=0 if base is None else base._sequence)
-        self._base = base
-        return self
-
-    def _for_part(self, names: list[bytes], reader: Grant | None) -> _LockBase:
-        """A plain handle with the same options for some of the names. With a reader's grant, it upgrades that."""
-        part = _LockBase.__new__(_LockBase)
-        vars(part).update(vars(self), _names=names, _lock_name=names[0])
-        return part._permitting(self._terms.permits, reader)
-
-    def _transaction(self, found: Enclosing | None) -> WriteBuffer | None:
-        """Of these blocks, the innermost transaction of this lock's cluster handle, if it still takes locks."""
-        while found is not None and found.node is not root_of(self._node):
-            found = found.outer
-        if found is None or found.buffer.has_ended:
-            return None
-        return found.buffer if found.buffer.locks.is_open else None
-
-    def _acquire_in(
-        self, buffer: WriteBuffer, timeout: float | None, attempt: _Attempt, hold: Hold
-    ) -> OpGen[Grant]:
-        """The operation that acquires it in a transaction, and begins the hold."""
-        return cast(OpGen[Grant], buffer.locks.acquire_gen(self, timeout, attempt, hold, buffer))
-
-    def _end_hold(self, hold: Hold) -> Grant | None:
-        """End a hold. A transaction that the caller is in keeps its grant. Returns the grant, unless it had ended before."""
-        grant, buffer = hold.grant, self._transaction(current_transaction.get())
-        if buffer is not None and hold.is_open:
-            buffer.locks.keep(grant)
-        return grant if hold.end() else None
+    def __init__(self, spec: LockSpec, new_acquisition: Callable[..., Acquisition] = Acquisition) -> None:
+        if spec.on_lost is cancel_task and not isinstance(self, AsyncLock):
+            raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
+        self.name = spec.name
+        self._spec = spec
+        self._node = spec.node
+        self._new_acquisition = new_acquisition
+        # Several threads share these. The dicts are ordered sets, oldest first, and are copied before they are iterated.
+        self._pending: dict[Acquisition, None] = {}
+        self._holds: dict[Hold, None] = {}
+        self._blocks: dict[Hold, bool] = {}  # entered, and not claimed by an exit yet
+        # Every thread or task that has asked this object for the lock.
+        self._callers: WeakSet[Owner] = WeakSet()
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def grant(self) -> Grant | None:
-        """The caller's grant of this handle, even a lost one. If it has none: the handle's latest, unless that is released."""
-        own = [hold.grant for hold in self._holds.of(self._caller()) if hold.is_open]
-        return own[0] if own else self._latest_grant
+        """
+        The grant held by the current thread or task, even if it has been lost.
 
-    def _caller(self) -> Owner | None:
-        return threading.current_thread()
-
-    @property
-    def _latest_grant(self) -> Grant | None:
-        grant = self._grant
-        return None if grant is None or grant._is_left else grant
+        Falls back to the most recent unreleased grant of this lock object, and then to None.
+        """
+        holds = self._own_holds(self._caller()) or list(reversed(self._holds.copy()))
+        return next((hold.acquisition for hold in holds if hold.is_open), None)
 
     def cancel(self) -> None:
         """
-        End the waits of all threads and tasks that are acquiring this handle now. Any thread may call it.
+        Stop every thread and task that is currently waiting for this lock object. Any thread may call it.
 
-        Their `acquire` returns None, and their `with` raises `LockCancelled`. A caller that gets the lock at the same moment
-        keeps it. Later calls of `acquire` are not affected.
+        Their `acquire()` returns None, and their `with` statement raises `LockCancelled`. A caller that is granted the lock at
+        the same moment keeps it. Later acquisitions are not affected.
         """
-        for attempt in list(self._attempts):
-            attempt.is_cancelled = True  # first: the waiter sets `wait`, and reads this then
-            if attempt.wait is not None:
-                self._node.submit(Interruption(attempt.wait))
+        for acquisition in self._pending.copy():
+            acquisition.cancel()
 
-    def _watch_block(self) -> Hold:
-        """See `watched_exit`."""
-        return self._holds.for_statement()
+    def _caller(self) -> Owner:
+        return threading.current_thread()
 
-    def _release_body(self, sequence: int) -> bytes:
-        return Locks.release.encode(self._lock_name, sequence)
+    def _own_holds(self, owner: Owner) -> list[Hold]:
+        """Return the holds of a thread or task that are open or whose block is still running, newest first."""
+        holds = reversed(self._holds.copy())
+        return [hold for hold in holds if hold.owner is owner and (hold.is_block or hold.is_open)]
+
+    # -- acquiring
 
     def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
-        """
-        Check the arguments of `acquire`, which are those of threading.Lock. Returns how long it waits.
-
-        Raises:
-            UsageError: threading.Lock refuses them, too.
-        """
+        """Interpret the arguments of `acquire` as `threading.Lock` does, except that -1 means the lock's own timeout."""
         if timeout == -1 or (timeout is None and not blocking):
-            return self._timeout if blocking else 0
+            return self._spec.timeout if blocking else 0
         if not blocking:
             raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
-        if timeout is not None:
-            _wait_ms(timeout)
         return timeout
 
-    def _take_at_once(self, attempt: _Attempt) -> Grant | None:
-        """A grant that this process has already. Only other kinds of locks have one."""
+    def _acquire_gen(self, timeout: float | None, *, is_block: bool = False) -> OpGen[Acquisition]:
+        owner = self._caller()
+        new = self._new_acquisition(self._spec, timeout, owner)
+        vacant = None if is_block else self._vacant_block(owner)
+        hold = vacant or Hold(self, owner, new, is_block=is_block)
+        self._callers.add(owner)
+        if self._holds:
+            self._forget_old_holds()
+        try:
+            self._pending[new] = None
+            if self._nests and (outer := self._reenter(owner)) is not None:
+                hold.begin(outer)
+            elif (keeper := _current_keeper(self._node)) is not None:
+                yield from keeper.acquire_gen(new, hold)
+            else:
+                yield from new.acquire_gen()
+                hold.begin(new)
+            self._holds[hold] = None
+            if is_block:
+                self._blocks[hold] = True
+            return hold.acquisition
+        except BaseException:
+            if hold is not vacant:
+                hold.is_block = False
+                hold.acquisition.drop(hold)
+            new.abandon()
+            raise
+        finally:
+            self._pending.pop(new, None)
+
+    def _reenter(self, owner: Owner) -> Acquisition | None:
+        """Return an acquisition that the caller already has and may enter again. Only a reentrant lock has one."""
         return None
 
-    def _acquire_gen(self, timeout: float | None, attempt: _Attempt | None = None) -> OpGen[Grant]:
+    def _vacant_block(self, owner: Owner) -> Hold | None:
+        """Return a running block of the caller whose lock was released or lost. That block takes over a new acquisition."""
+        for hold in self._own_holds(owner):
+            if hold.is_block and (not hold.is_open or (hold.acquisition.lost and not self._nests)):
+                return hold
+        return None
+
+    def _forget_old_holds(self) -> None:
+        holds = [hold for hold in self._holds.copy() if not hold.is_block]
+        lost = [hold for hold in holds if hold.acquisition.lost]
+        for hold in lost[:-LOST_HOLDS_MAX]:
+            hold.abandon()
+        for hold in holds:
+            if not hold.is_open:
+                self._holds.pop(hold, None)
+
+    # -- releasing
+
+    def _releasable_holds(self, caller: Owner) -> list[Hold]:
+        """Return the holds that `release()` may end for this caller, in order of preference."""
+        own = [hold for hold in self._own_holds(caller) if hold.is_open]
+        if self._nests:
+            own.sort(key=lambda hold: hold.is_block)  # a block ends its hold itself
+        elif own:
+            return own
+        # Oldest first, so that a late release finds the lost acquisition and not that of the next holder.
+        others = [hold for hold in self._holds.copy() if hold.owner is not caller and not hold.is_block]
+        return own + [hold for hold in others if hold.is_open and self._may_release_for(caller, hold.owner)]
+
+    def _may_release_for(self, caller: Owner, owner: Owner | None) -> bool:
         """
-        Try until the timeout, through outages and in one session after the other.
+        Return True if `caller` may release what `owner` acquired.
 
-        Raises:
-            LockTimeout, LockCancelled: Not granted. The others are those of `Lock.acquire`.
+        A caller that has used this object itself is more likely to be releasing twice, or after a failed `acquire()`. It may
+        still release for an owner that has finished, such as the task that `asyncio.wait_for(lock.acquire(), 5)` creates.
         """
-        attempt = attempt or _Attempt()
-        # An earlier try may hold the lock, until its withdrawal arrives or the cluster ends its session.
-        may_be_granted = False
-        try:
-            self._attempts[attempt] = None
-            while True:
-                try:
-                    grant = self._grant = yield from self._try_gen(timeout, attempt)
-                    return grant
-                except LockTimeout as error:
-                    if may_be_granted:
-                        error.add_note(
-                            "After an outage, the holder may also be a lost session of this process."
-                        )
-                    raise
-                except (NoQuorum, IndeterminateError, SessionExpired) as error:
-                    self._check_cancelled(attempt)
-                    if not attempt.may_go_on or self._node.clock() >= self._deadline_of(timeout, attempt):
-                        if may_be_granted and isinstance(error, NoQuorum):
-                            raise self._unconfirmed() from error
-                        raise
-                    may_be_granted = may_be_granted or not isinstance(error, NoQuorum)
-                    extra = {"event": "wait.stalled", "lock": self.name}
-                    log.warning("lock %r: the wait goes on: %s", self.name, error, extra=extra)
-                yield Pause(RETRY_INTERVAL_SECONDS)
-                self._check_cancelled(attempt)
-        finally:
-            self._attempts.pop(attempt, None)
-
-    def _deadline_of(self, timeout: float | None, attempt: _Attempt) -> int:
-        """When the wait for other holders ends. The first call fixes it."""
-        if attempt.deadline_ms is None:
-            attempt.deadline_ms = FOREVER_MS if timeout is None else self._node.clock() + _wait_ms(timeout)
-        return attempt.deadline_ms
-
-    def _try_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
-        """Take one place in the queue, and wait there. After an error the request is withdrawn."""
-        try:
-            view, sequence, token = yield from self._claim_gen(timeout, attempt, self._terms)
-            grant = attempt.grant = Grant(self, view, sequence, token)
-            grant._owner = attempt.owner
-            if attempt.limit is not None:
-                attempt.limit.begin(grant)
-            self._register(grant)
-            if self._base is not None and self._terms.permits > 1:
-                self._base._end_uses()  # a downgrade
-            return grant
-        except BaseException:
-            if attempt.limit is not None:
-                attempt.limit.is_over = True
-            raise
-
-    def _register(self, grant: Grant) -> int:
-        """Have the node thread watch a new grant. Returns the `Demand` that came before."""
-        view = grant._view
-        view.grants[grant._sequence] = grant  # before the checks: a later loss marks the grant
-        _, demand = view.notices.get(grant._sequence, (0, Demand.NONE))
-        if demand == Demand.BREAK or grant.lost:
-            grant._give_back()
-            error = StaleGrant if demand == Demand.BREAK or grant._is_broken else SessionExpired
-            raise error(f"lock {self.name!r} was granted, but lost before this process could use it")
-        return demand
-
-    def _claim_gen(
-        self, timeout: float | None, attempt: _Attempt, terms: Terms
-    ) -> OpGen[tuple[SessionView, int, int]]:
-        """Ask the cluster, and wait. Returns the session, the sequence and the token of the grant."""
-        node, deadline, waits = self._node, self._deadline_of(timeout, attempt), timeout != 0
-        if terms == _PLAIN and len(self._names) == 1:
-            body = Locks.acquire.encode(self._lock_name, waits)  # shorter, and quicker to apply
-        else:
-            body = Locks.claim.encode(self._names, waits, *terms)
-        ask = attempt.ask = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
-        if self._base is not None:
-            self._base.ensure_held()
-            ask.view = self._base._view  # its sequence means something else in another session
-        if self._ttl_ms is not None:
-            # Before the request: this caller may hang when the lock is granted.
-            limit = attempt.limit = _Limit(self._ttl_ms)
-            limit.request = ask
-            expiry = Expiry(ask, self._release_body, limit.hold_until)
-            expiry.wake = limit.ended
-            yield expiry
-        try:
-            reply = yield ask
-        except DefiniteError:
-            raise
-        except BaseException:
-            # The request may still be granted: undo it.
-            yield Withdrawal(ask, self._release_body)
-            raise
-        is_granted, token, place = commands.decode_reply(reply)
-        view = ask.view
-        assert view is not None
-        if is_granted:
-            return view, ask.sequence, token
-        if waits:
-            return view, ask.sequence, (yield from self._wait_gen(ask, view, deadline, timeout, attempt))
-        if attempt.limit is not None:
-            attempt.limit.is_over = True
-        if place and self._own_grant(view) is None:  # see `recall`
-            attempt.deadline_ms = node.clock() + RECALL_MS
-            return (yield from self._claim_gen(RECALL_MS / 1000, attempt, terms))
-        raise LockTimeout(f"lock {self.name!r} is held by {self._holder(view)}", lock=self.name)
-
-    def _check_cancelled(self, attempt: _Attempt) -> None:
-        if attempt.is_cancelled:
-            raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
-
-    def _wait_gen(
-        self, ask: Request, view: SessionView, deadline: int, timeout: float | None, attempt: _Attempt
-    ) -> OpGen[int]:
-        query = Locks.acquisition.encode(self._lock_name, view.session_id, ask.sequence)
-        wait = attempt.wait = GrantWait(RequestKind.WAIT, query, deadline, sequence=ask.sequence, view=view)
-        if attempt.is_cancelled:
-            wait.deadline_ms = 0
-        if attempt.limit is not None:
-            attempt.limit.request = wait
-        others = (grant._user for grant in list(view.grants.values()))
-        attempt.holds_more = any(each and each._owner and each._owner is attempt.owner for each in others)
-        try:
-            reply = yield wait
-        except NoQuorum:
-            yield from self._withdraw_gen(ask, view)
-            self._check_cancelled(attempt)
-            raise LockTimeout(
-                f"lock {self.name!r} was not granted within {timeout:g} s, and the request was withdrawn: it is held by "
-                f"{self._holder(view)}",
-                lock=self.name,
-            ) from None
-        except SessionExpired:
-            raise
-        except BaseException:
-            yield Withdrawal(ask, self._release_body)
-            raise
-        state, token, _ = commands.decode_reply(reply)
-        if state != AcquisitionState.HELD:
-            raise StaleGrant(f"the place in the queue of lock {self.name!r} was taken away", lock=self.name)
-        return int(token)
-
-    def _withdraw_gen(self, ask: Request, view: SessionView) -> OpGen[None]:
-        body, deadline = self._release_body(ask.sequence), self._node.clock() + self._node.request_timeout_ms
-        try:
-            yield Request(RequestKind.COMMAND, body, deadline, view=view)
-        except SessionExpired:
-            pass
-        except BaseException as error:
-            yield Withdrawal(ask, self._release_body)
-            if isinstance(error, CoordError):
-                raise self._unconfirmed() from error
-            raise
-
-    def _unconfirmed(self) -> CommitTimeout:
-        return CommitTimeout(
-            f"lock {self.name!r} was not granted in time, and the cluster has not confirmed the withdrawal. The request may "
-            "block others until the withdrawal arrives, or its session ends",
-            lock=self.name,
-        )
-
-    def _release_gen(self, grant: Grant) -> OpGen[bool]:
-        """Release it, and wait for the cluster. Returns whether the lock was still held."""
-        if grant._view.state is SessionState.INHERITED:
-            raise ForkedError(grant._whose())
-        grant._released()
-        view, body = grant._view, self._release_body(grant._sequence)
-        try:
-            deadline = self._node.clock() + self._node.request_timeout_ms
-            reply = yield Request(RequestKind.COMMAND, body, deadline, view=view)
-        except SessionExpired:
-            return False
-        except (DefiniteError, IndeterminateError):
-            if view.state >= SessionState.LOST:
-                return False
-            # Sent again in the background until it is confirmed or the session ends. Both free the lock.
-            yield Request(RequestKind.COMMAND, body, view=view, is_detached=True)
-            log.warning(
-                "lock %r: the release is not confirmed yet, it is retried in the background",
-                self.name,
-                extra={"event": "lock.release-late", "lock": self.name},
-            )
+        if caller not in self._callers or owner is None:
             return True
-        except BaseException:
-            yield Request(RequestKind.COMMAND, body, view=view, is_detached=True)
-            raise
-        (was,) = commands.decode_reply(reply)
-        return bool(was == AcquisitionState.HELD) and not grant._is_broken
+        return not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
 
-    def _release_at_once(self, grant: Grant, wait: bool | None) -> bool:
-        """
-        A hold has ended. Do what needs no answer of the cluster. Returns False if `_release_gen` must follow.
-
-        Raises as `Lock.release` does.
-        """
-        if not grant._holds:
-            if self._grant is grant:
-                self._grant = None
-            if wait is not False:
-                return False
-        elif not grant._uses:
-            grant._owner = None  # only a transaction holds it: `cancel_task` has no block to end
-        if grant._view.state is SessionState.INHERITED:
-            raise ForkedError(grant._whose())
-        was_lost = grant._has_ended()
-        if not grant._holds:
-            grant._give_back()
-        self._check_release(grant, not was_lost)
-        return True
-
-    def _own_grant(self, view: SessionView) -> Grant | None:
-        """A grant of these locks that a thread or task of this process has."""
-        users = (grant._user for grant in list(view.grants.values()) if grant._lock_name in self._names)
-        return next(filter(None, users), None)
-
-    def _holder(self, view: SessionView) -> str:
-        """Who holds the lock that this process does not get, as far as is known here."""
-        grant = self._own_grant(view)
-        if grant is None:
-            return "another process"
-        owner = grant._owner
-        if owner is None:
-            return "this process"
-        if isinstance(owner, threading.Thread):
-            return f"this process (thread {owner.name!r})"
-        return f"this process (task {owner.get_name()!r})"
-
-    def _check_release(self, grant: Grant, was_held: bool) -> None:
-        if not was_held:
-            raise LockLost(
-                f"lock {self.name!r} (token {grant._token}) was lost before it was released: another process may have held it "
-                "meanwhile",
-                token=grant._token,
+    def _release_gen(self, wait: bool) -> OpGen[None]:
+        for hold in self._releasable_holds(self._caller()):
+            try:
+                if (yield from hold.release_gen(wait=wait)):
+                    return
+            except BaseException:
+                hold.abandon()
+                raise
+        if any(hold.is_open for hold in self._holds.copy()):
+            raise NotHolder(
+                f"lock {self.name!r} is held by another thread or task, and was not released. To hand a lock over, call "
+                "acquire() on a new lock object, and pass that object to the thread or task that will release it"
             )
+        raise NotHolder(f"lock {self.name!r} cannot be released, because the caller does not hold it")
 
-    def _check_exit(self, error: BaseException | None, failure: CoordError) -> None:
-        """Raise the failure of the release at the end of a block. If the block raised `error`, only log the failure."""
-        if error is None:
+    def _claim_block(self) -> Hold:
+        """
+        Return the hold of the block that is being left: the caller's innermost one.
+
+        A thread pool may leave a block on another thread than it entered it, and then the oldest block is chosen.
+        """
+        caller, blocks = self._caller(), list(self._blocks)
+        for hold in [*[hold for hold in reversed(blocks) if hold.owner is caller], *blocks]:
+            if self._blocks.pop(hold, False):
+                return hold
+        raise UsageError(f"lock {self.name!r} cannot be left, because no `with` block has entered it")
+
+    def _end_block(self, hold: Hold) -> None:
+        hold.is_block = False
+        self._holds.pop(hold, None)
+
+    def _exit_failed(self, hold: Hold, failure: BaseException, error: BaseException | None) -> None:
+        """Clean up after a failed release, and raise `failure` unless it would hide the block's own `error`."""
+        hold.abandon()
+        if error is None or not isinstance(failure, CoordError):
             raise failure
         log.warning(
             "lock %r: %s", self.name, failure, extra={"event": "lock.release-failed", "lock": self.name}
         )
 
-    def _info_gen(self) -> OpGen[LockInfo]:
-        yield from is_taken_gen(self._node, [self._lock_name], 1)  # a lock that is only kept has no holder
-        return (yield from self._record_gen())
-
-    def _record_gen(self) -> OpGen[LockInfo]:
-        """The lock as the cluster has it. Its holder may only keep it: see `recall`."""
-        holder, _, waiters = yield from ask_gen(
-            self._node, RequestKind.QUERY, Locks.info.encode(self._lock_name)
-        )
-        if holder is None:
-            return LockInfo("", 0, waiters)
-        return LockInfo(holder[1], holder[2], waiters)
-
-    def _locked_gen(self) -> OpGen[bool]:
-        return (yield from is_taken_gen(self._node, self._names, self._terms.permits))
-
-    def _contenders_gen(self) -> OpGen[list[Contender]]:
-        (rows,) = yield from ask_gen(self._node, RequestKind.QUERY, Locks.contenders.encode(self._lock_name))
-        return [Contender(owner, state, token, held_ms / 1000) for owner, state, token, held_ms, *_ in rows]
-
-    def _break_gen(self, timeout: float | None, force: bool) -> OpGen[bool]:
-        node, command = self._node, Locks.seize if force else Locks.revoke
-        deadline = self._deadline_of(timeout, _Attempt())
-        tokens = {}
-        for name in self._names:
-            *_, tokens[name] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(name))
-        for name, token in tokens.items():
-            while token and not force and not (yield from self._has_passed_gen(name, token)):
-                if node.clock() >= deadline:
-                    raise CommitTimeout(
-                        f"lock {self.name!r} is broken, but a holder has not confirmed it within {timeout:g} s. The lock "
-                        "passes on when that holder confirms, or when its session and its delay have ended. force=True "
-                        "passes it on at once",
-                        lock=self.name,
-                    )
-                yield Pause(BREAK_LOOK_SECONDS)
-        return any(tokens.values())
-
-    def _has_passed_gen(self, name: bytes, token: int) -> OpGen[bool]:
-        """Whether all holders up to this token are known to have left."""
-        try:
-            holder, _, _ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(name))
-        except DefiniteError:
-            return False  # this error would tell the caller that the break has not happened
-        return holder is None or bool(holder[2] > token)
-
 
 class Lock(_LockBase):
     """
-    Mutual exclusion over the cluster, as a context manager.
+    A lock that has at most one holder in the whole cluster.
 
-    First come, first served. Not reentrant: a second acquisition by the same handle or process waits like any other. Threads
-    may share a handle: see `release`. The lock is bound to the process's session and lost with it, at the latest a session
-    TTL after contact was lost.
+    ```python
+    with cluster.lock("invoices", timeout=5) as grant:
+        invoices.put("next", 1042, guard=grant)
+    ```
+
+    Waiters are served in the order in which they arrive. The lock is not reentrant, so a second acquisition waits even if it
+    comes from the same thread. Threads may share a lock object. The lock belongs to the session of this process: if the
+    process dies or cannot reach the cluster for `session_ttl` seconds, the lock is lost.
+
+    Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
+    `LockLost` if the lock was lost, unless the block is already raising another exception.
 
     .. versionadded:: 0.1
     """
 
+    def __enter__(self) -> Grant:
+        return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True))
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        hold = self._claim_block()
+        try:
+            self._node.run(hold.release_gen())
+        except BaseException as failure:
+            self._exit_failed(hold, failure, error)
+        finally:
+            self._end_block(hold)
+
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
-        Acquire the lock, as threading.Lock does. Returns the grant, or None if the lock was not granted in time.
+        Acquire the lock and return the grant, or return None after a timeout or `cancel()`.
 
-        After a timeout, `cancel` or an interrupt it is not granted any more: the request is withdrawn. In a `with` block whose
-        grant has ended, the end of the block releases the new grant.
-
-        The wait goes on through outages, and takes a new place in the queue if the session of the process ends. The
-        old request may then block the lock, also for this call, until the cluster has ended that session too.
+        After None or an exception the request is withdrawn, so the lock is not granted later. The wait continues through an
+        outage of the cluster. If this process's session expires, it takes a new place at the end of the queue.
 
         Args:
-            blocking: Whether to wait for another holder. Even False waits up to 0.5 s for a process that has `keep=True`.
-            timeout: Seconds to wait for other holders. 0: look once. None: without a limit. -1: that of the handle. Each
-                answer of the cluster may take `request_timeout`, whatever the timeout is.
+            blocking: Whether to wait if the lock is held.
+            timeout: The number of seconds to wait for other holders, or None for no limit. The default is the timeout of the
+                lock object. In addition, each reply of the cluster may take up to `request_timeout`.
 
         Raises:
-            NoQuorum: The timeout is over, and the cluster could not be asked; nothing happened.
-            CommitTimeout, LeadershipLost: The same, but it was asked; a grant that still comes is given back.
-            SessionExpired: The session has ended, and with it another lock of this thread, or the timeout is over.
-            StaleGrant: It was broken as soon as it was granted.
-            TransactionAborted: In a transaction, whose timeout is over or which has a conflict: see `Cluster.lock`.
+            NoQuorum: The cluster was unreachable until the timeout. Nothing was requested.
+            CommitTimeout, LeadershipLost: The cluster did not answer. If it still grants the lock, that is released again.
+            SessionExpired: The session expired, and either the timeout is over or the caller lost another lock with it.
+            StaleGrant: The lock was broken as soon as it was granted.
+            TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
         """
-        within = self._timeout_of(blocking, timeout)
         try:
-            return self._acquire(within, self._holds.for_call(threading.current_thread()))
+            return self._node.run(self._acquire_gen(self._timeout_of(blocking, timeout)))
         except (LockTimeout, LockCancelled):
             return None
 
-    # threading.Condition uses the next two methods if a lock has them.
-
-    def _is_owned(self) -> bool:
-        return any(hold.is_open for hold in self._holds.of(threading.current_thread()))
-
-    def _acquire_restore(self, state: object) -> None:
-        # The end of Condition.wait(). With acquire(), which may return None, the block would go on without the lock.
-        self._acquire(self._timeout, self._holds.for_call(threading.current_thread()))
-
-    def _acquire(self, timeout: float | None, hold: Hold) -> Grant:
-        """Acquire it for this hold. If a signal handler raises an exception meanwhile, nobody has the lock."""
-        attempt = _Attempt()
-        attempt.owner = hold.owner
-        try:
-            if (buffer := self._transaction(innermost())) is not None:
-                return self._node.run(self._acquire_in(buffer, timeout, attempt, hold))
-            grant = self._take_at_once(attempt) or self._node.run(self._acquire_gen(timeout, attempt))
-            hold.begin(grant)
-            return grant
-        except (DefiniteError, IndeterminateError):
-            raise
-        except BaseException:
-            hold.abandon()
-            if attempt.grant is not None:
-                attempt.grant._give_back()
-            if attempt.ask is not None:
-                self._node.submit(Withdrawal(attempt.ask, self._release_body))
-            raise
-
-    def release(self, *, wait: bool | None = None) -> None:
+    def release(self, *, wait: bool = True) -> None:
         """
-        End the caller's acquisition, and no other. Without contact to the cluster, the release is retried in the background.
+        Release the lock that the calling thread acquired.
 
-        A thread that has never asked this handle for the lock may release for another thread, as with threading.Lock. It ends
-        the oldest acquisition outside of a `with` block, even a lost one.
+        A thread that has never acquired through this lock object may release for another thread, as with `threading.Lock`.
+        It releases the oldest acquisition that is not a `with` block. If the cluster is unreachable, the release is retried
+        in the background.
 
         Args:
-            wait: Whether to return only when other processes see the release. By default it waits, unless the lock is kept.
+            wait: Whether to return only once other processes can see the release.
 
         Raises:
-            NotHolder: The caller does not hold it. Nothing was released.
-            LockLost: It had been lost before; another process may have held it meanwhile.
+            NotHolder: The caller does not hold the lock. Nothing was released.
+            LockLost: The lock had already been lost, so another process may have held it in the meantime.
         """
-        for hold in self._holds.to_release(threading.current_thread()):
-            if self._end(hold, wait):
-                return
-        raise self._holds.not_held()
-
-    def _end(self, hold: Hold, wait: bool | None = None) -> bool:
-        """End a hold, and release its grant if it was the last one. False: it had ended before."""
-        try:
-            if (grant := self._end_hold(hold)) is None:
-                return False
-            if not self._release_at_once(grant, wait):
-                self._check_release(grant, self._node.run(grant._lock._release_gen(grant)))
-            return True
-        except CoordError:
-            raise
-        except BaseException:
-            hold.abandon()  # a signal handler has raised it, perhaps before the release was sent
-            raise
-
-    def __enter__(self) -> Grant:
-        return self._acquire(self._timeout, self._holds.for_block(threading.current_thread()))
-
-    @watched_exit
-    def __exit__(
-        self, kind: object, error: BaseException | None, trace: object, *, block: Hold | None = None
-    ) -> None:
-        try:
-            hold = self._holds.to_leave(threading.current_thread(), block)
-            hold.leave()
-            self._end(hold)
-        except CoordError as failure:
-            self._check_exit(error, failure)
-
-    def info(self) -> LockInfo:
-        """Its oldest holder, and the number of waiters. Of a multilock: those of its first name."""
-        return self._node.run(self._info_gen())
-
-    def contenders(self) -> list[Contender]:
-        """Its first 100 holders, and then its first 100 waiters, oldest first. Of a multilock: those of its first name."""
-        return self._node.run(self._contenders_gen())
+        self._node.run(self._release_gen(wait))
 
     def locked(self) -> bool:
-        """Whether a new acquisition would have to wait."""
-        return self._node.run(self._locked_gen())
+        """Return True if a new acquisition would have to wait."""
+        return self._node.run(inspection.locked_gen(self._spec))
+
+    def info(self) -> LockInfo:
+        """Return the oldest holder and the number of waiters. A multilock reports on its first name."""
+        return self._node.run(inspection.info_gen(self._spec))
+
+    def contenders(self) -> list[Contender]:
+        """Return up to 100 holders and then up to 100 waiters, oldest first. A multilock reports on its first name."""
+        return self._node.run(inspection.contenders_gen(self._spec))
 
     def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
         """
-        Take the lock away from all its holders, in any process, and wait until they have left. Returns whether it had any.
+        Take the lock away from all its holders, in any process. Return True if it had any.
 
-        The process of a holder marks its grant as lost, calls `on_lost`, and confirms. That works while the holding thread
-        hangs. If the process does not answer, the lock passes on when its session ends. A running `delay` ends at once.
+        Each holder's process marks the grant as lost, calls `on_lost` and confirms, even if the holding thread hangs. This
+        method waits for those confirmations. If a process does not answer, the lock passes on when its session expires.
+        A `delay` that is running ends immediately.
 
         Args:
-            timeout: Seconds to wait for the holders. None: without a limit.
-            force: Pass the lock on at once. A holder may then still rely on it: only tokens and guards protect the data.
+            timeout: The number of seconds to wait for the holders, or None for no limit.
+            force: Pass the lock on without waiting. A holder may then still believe that it has the lock, so only tokens and
+                guards protect the data.
 
         Raises:
-            CommitTimeout: A holder has not confirmed in time. The lock stays broken, and will pass on.
+            CommitTimeout: A holder did not confirm in time. The lock stays broken, and will pass on later.
         """
-        return self._node.run(self._break_gen(timeout, force))
+        return self._node.run(inspection.break_gen(self._spec, timeout, force))
+
+    # `threading.Condition` uses these two methods if its lock has them.
+
+    def _is_owned(self) -> bool:
+        return any(hold.is_open for hold in self._own_holds(self._caller()))
+
+    def _acquire_restore(self, state: Any) -> None:
+        # Condition ignores the result of acquire(), so after a timeout it would continue without the lock.
+        self._node.run(self._acquire_gen(self._spec.timeout))
 
 
 class AsyncLock(_LockBase, AsyncBlock):
     """
-    `Lock` for tasks. Cancelling a waiting acquire raises CancelledError; the request is withdrawn in the background.
+    A `Lock` for asyncio, which is held by a task instead of a thread.
+
+    ```python
+    async with cluster.lock("invoices", timeout=5) as grant:
+        await invoices.put("next", 1042, guard=grant)
+    ```
+
+    If the task is cancelled while it waits for the lock or releases it, the clean-up continues in the background.
 
     .. versionadded:: 0.1
     """
 
-    def _caller(self) -> Owner | None:
+    def _caller(self) -> Owner:
+        with suppress(RuntimeError):  # no event loop is running
+            if (task := asyncio.current_task()) is not None:
+                return task
+        return threading.current_thread()
+
+    async def __aenter__(self) -> Grant:
+        return await self._node.arun(self._acquire_gen(self._spec.timeout, is_block=True))
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        hold, task, wait = self._claim_block(), self._caller(), True
+        if hold.acquisition.has_cancelled_task and isinstance(task, asyncio.Task):
+            # Like asyncio.timeout, replace our own cancellation with an error, but not a cancellation from elsewhere.
+            hold.acquisition.has_cancelled_task = wait = False
+            if not task.uncancel() and isinstance(error, asyncio.CancelledError):
+                error = None
         try:
-            return _current_task()
-        except RuntimeError:  # no event loop runs here
-            return None
+            await self._node.arun(hold.release_gen(wait=wait))
+        except BaseException as failure:
+            self._exit_failed(hold, failure, error)
+        finally:
+            self._end_block(hold)
 
     async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
-        """See `Lock.acquire`."""
-        within = self._timeout_of(blocking, timeout)
+        """Acquire the lock and return the grant, or None if it was not granted in time. See `Lock.acquire`."""
         try:
-            return await self._acquire(within, self._holds.for_call(_current_task()))
+            return await self._node.arun(self._acquire_gen(self._timeout_of(blocking, timeout)))
         except (LockTimeout, LockCancelled):
             return None
 
-    async def _acquire(self, timeout: float | None, hold: Hold) -> Grant:
-        attempt = _Attempt()
-        attempt.owner = hold.owner
-        if (buffer := self._transaction(innermost())) is not None:
-            return await self._node.arun(self._acquire_in(buffer, timeout, attempt, hold))
-        grant = self._take_at_once(attempt) or await self._node.arun(self._acquire_gen(timeout, attempt))
-        hold.begin(grant)
-        return grant
-
-    async def release(self, *, wait: bool | None = None) -> None:
-        """See `Lock.release`. Cancelled, the release is retried in the background."""
-        for hold in self._holds.to_release(_current_task()):
-            if await self._end(hold, wait):
-                return
-        raise self._holds.not_held()
-
-    async def _end(self, hold: Hold, wait: bool | None = None) -> bool:
-        if (grant := self._end_hold(hold)) is None:
-            return False
-        if not self._release_at_once(grant, wait):
-            self._check_release(grant, await self._node.arun(grant._lock._release_gen(grant)))
-        return True
-
-    async def __aenter__(self) -> Grant:
-        return await self._acquire(self._timeout, self._holds.for_block(_current_task()))
-
-    @watched_exit
-    async def __aexit__(
-        self, kind: object, error: BaseException | None, trace: object, *, block: Hold | None = None
-    ) -> None:
-        task, wait = _current_task(), None
-        try:
-            hold = self._holds.to_leave(task, block)
-            hold.leave()
-            if hold.grant is not None and hold.grant._has_cancelled:
-                from asyncio import CancelledError
-
-                # As asyncio.timeout does: the cancellation becomes an error, unless somebody else has cancelled, too.
-                hold.grant._has_cancelled = wait = False
-                if not task.uncancel() and isinstance(error, CancelledError):
-                    error = None
-            await self._end(hold, wait)
-        except CoordError as failure:
-            self._check_exit(error, failure)
-
-    async def info(self) -> LockInfo:
-        """See `Lock.info`."""
-        return await self._node.arun(self._info_gen())
-
-    async def contenders(self) -> list[Contender]:
-        """See `Lock.contenders`."""
-        return await self._node.arun(self._contenders_gen())
+    async def release(self, *, wait: bool = True) -> None:
+        """Release the lock that the calling task acquired. See `Lock.release`."""
+        await self._node.arun(self._release_gen(wait))
 
     async def locked(self) -> bool:
-        """Whether a new acquisition would have to wait."""
-        return await self._node.arun(self._locked_gen())
+        """Return True if a new acquisition would have to wait."""
+        return await self._node.arun(inspection.locked_gen(self._spec))
+
+    async def info(self) -> LockInfo:
+        """Return the oldest holder and the number of waiters. See `Lock.info`."""
+        return await self._node.arun(inspection.info_gen(self._spec))
+
+    async def contenders(self) -> list[Contender]:
+        """Return the holders and then the waiters. See `Lock.contenders`."""
+        return await self._node.arun(inspection.contenders_gen(self._spec))
 
     async def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
-        """See `Lock.break_`."""
-        return await self._node.arun(self._break_gen(timeout, force))
-
-
-def _current_task() -> Task[Any]:
-    from asyncio import current_task  # a program without tasks does not load it
-
-    return cast("Task[Any]", current_task())
+        """Take the lock away from all its holders. See `Lock.break_`."""
+        return await self._node.arun(inspection.break_gen(self._spec, timeout, force))

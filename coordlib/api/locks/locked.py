@@ -8,8 +8,8 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.decorators import check_function, check_result
-from coordlib.api.locks.cache import AsyncKeptLock, KeptLock
-from coordlib.api.locks.lock import AsyncLock, Lock, LockName
+from coordlib.api.locks.lock import AsyncLock, Lock, _LockBase
+from coordlib.api.locks.spec import LockName, LockSpec, lock_spec
 
 __all__ = ["locked"]
 
@@ -17,30 +17,54 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def locked(
-    node: Node, name: LockName, timeout: float | None, ttl: float | None, keep: bool, *, needs_async: bool
-) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """See `Cluster.locked`. Wrong arguments raise now, and not at the first call."""
-    plain, asynchronous = (KeptLock, AsyncKeptLock) if keep else (Lock, AsyncLock)
-    options = (timeout, None, None, ttl)
-    plain(node, "any" if callable(name) else name, *options)
+class _SingleUse(_LockBase):
+    """A lock object that serves one call, so that everything it holds can be released when the call ends."""
 
-    def name_for(*args: Any, **kwargs: Any) -> str:
-        return name(*args, **kwargs) if callable(name) else name
+    def abandon(self) -> None:
+        """Release the lock if an interrupt has kept the `with` statement from doing so."""
+        for hold in self._holds:
+            hold.abandon()
+
+
+class _CallLock(_SingleUse, Lock):
+    pass
+
+
+class _AsyncCallLock(_SingleUse, AsyncLock):
+    pass
+
+
+def locked(
+    node: Node, name: LockName, timeout: float | None, ttl: float | None, *, needs_async: bool
+) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """See `Cluster.locked`."""
+    # Reject bad arguments right away.
+    lock_spec(node, "any" if callable(name) else name, timeout=timeout, ttl=ttl)
+
+    def spec_for(*args: Any, **kwargs: Any) -> LockSpec:
+        return lock_spec(node, name(*args, **kwargs) if callable(name) else name, timeout=timeout, ttl=ttl)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         is_async = check_function(function, '@cluster.locked("name")', needs_async=needs_async)
 
         @wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-            with plain(node, name_for(*args, **kwargs), *options):
-                return check_result(function, function(*args, **kwargs))
+            lock = _CallLock(spec_for(*args, **kwargs))
+            try:
+                with lock:
+                    return check_result(function, function(*args, **kwargs))
+            finally:
+                lock.abandon()
 
         @wraps(function)
-        async def awrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            async with asynchronous(node, name_for(*args, **kwargs), *options):
-                return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
+        async def async_wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
+            lock = _AsyncCallLock(spec_for(*args, **kwargs))
+            try:
+                async with lock:
+                    return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
+            finally:
+                lock.abandon()
 
-        return cast(Callable[P, T], awrapper) if is_async else wrapper
+        return cast(Callable[P, T], async_wrapper) if is_async else wrapper
 
     return decorate

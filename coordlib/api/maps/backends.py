@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
-from coordlib.api.core.guards import EncodedGuard, write_gen
+from coordlib.api.core.guards import EncodedGuard
 from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
 from coordlib.config import milliseconds
 from coordlib.errors import ClusterClosed, CommitTimeout, CoordError, KeyExists, UsageError
@@ -127,8 +127,8 @@ class ReplicatedMap:
     def _query(self, body: bytes) -> OpGen[list[Any]]:
         return ask_gen(self._node, RequestKind.QUERY, body)
 
-    def _command(self, body: bytes, guard: EncodedGuard = None) -> OpGen[list[Any]]:
-        reply = yield from write_gen(self._node, body, guard)
+    def _command(self, body: bytes) -> OpGen[list[Any]]:
+        reply = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         yield from self._reach_gen(reply[-1])
         return reply
 
@@ -172,7 +172,7 @@ class ReplicatedMap:
             return (
                 yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=False)
             )
-        (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value), guard)
+        (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value))
         return int(revision)
 
     def insert_gen(
@@ -182,17 +182,15 @@ class ReplicatedMap:
             return (
                 yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=True)
             )
-        (revision,) = yield from self._command(
-            Maps.insert.encode_guarded(guard, self.name, key, value), guard
-        )
+        (revision,) = yield from self._command(Maps.insert.encode_guarded(guard, self.name, key, value))
         return int(revision)
 
     def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
-        was_there, _ = yield from self._command(Maps.delete.encode_guarded(guard, self.name, key), guard)
+        was_there, _ = yield from self._command(Maps.delete.encode_guarded(guard, self.name, key))
         return bool(was_there)
 
     def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]:
-        value, _ = yield from self._command(Maps.pop.encode_guarded(guard, self.name, key), guard)
+        value, _ = yield from self._command(Maps.pop.encode_guarded(guard, self.name, key))
         return value  # type: ignore[no-any-return]  # as the machine replies
 
     def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]:
@@ -204,9 +202,7 @@ class ReplicatedMap:
         return bytes(present)
 
     def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
-        (revision,) = yield from self._command(
-            Maps.update.encode_guarded(guard, self.name, items, ttl_ms), guard
-        )
+        (revision,) = yield from self._command(Maps.update.encode_guarded(guard, self.name, items, ttl_ms))
         return int(revision)
 
     def clear_gen(self) -> OpGen[int]:
@@ -217,13 +213,11 @@ class ReplicatedMap:
         self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[bool]:
         body = Maps.compare_and_set.encode_guarded(guard, self.name, key, expected, new, ttl_ms)
-        was_expected, _, _ = yield from self._command(body, guard)
+        was_expected, _, _ = yield from self._command(body)
         return bool(was_expected)
 
     def add_gen(self, key: bytes, amount: int, guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
-        value, _ = yield from self._command(
-            Maps.add.encode_guarded(guard, self.name, key, amount, ttl_ms), guard
-        )
+        value, _ = yield from self._command(Maps.add.encode_guarded(guard, self.name, key, amount, ttl_ms))
         return int(value)
 
     def put_expiring_gen(
@@ -231,7 +225,7 @@ class ReplicatedMap:
     ) -> OpGen[int]:
         """Set a key with a ttl, or an ephemeral key. With `is_new` it must not be there, see `insert_gen`."""
         body = Maps.put_expiring.encode_guarded(guard, self.name, key, value, *expiry, is_new)
-        (revision,) = yield from self._command(body, guard)
+        (revision,) = yield from self._command(body)
         return int(revision)
 
 

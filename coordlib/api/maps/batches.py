@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from coordlib.api.core.base import Node, Revision, ask_gen
 from coordlib.api.core.codec import decode_key, encode_key
-from coordlib.api.core.guards import Guard, guard_of
+from coordlib.api.core.guards import Guard, fence_of
 from coordlib.api.core.routing import root_of, together
-from coordlib.api.core.write_buffer import enclosing
+from coordlib.api.core.scope import current_buffer
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
@@ -138,9 +138,8 @@ class _BatchBase:
 
     def guard(self, grant: Guard) -> Self:
         """Add a guard: the commit raises StaleGrant unless the grant is still valid."""
-        guard = guard_of(grant, self._node)
-        assert guard is not None
-        return self._with(_guards=(*self._guards, guard), _node=together(self._node, grant._node))
+        node, key, token = fence_of(grant, self._node)
+        return self._with(_guards=(*self._guards, (key, token)), _node=together(self._node, node))
 
     def _place(self, item: Any) -> tuple[bytes, bytes]:
         if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
@@ -185,7 +184,7 @@ class _BatchBase:
         return stored
 
     def _commit_gen(self) -> OpGen[BatchResult]:
-        if enclosing(root_of(self._node)) is not None:
+        if current_buffer(root_of(self._node)) is not None:
             raise UsageError(_IN_TRANSACTION)
         stored = yield from self._stored_gen()
         conditions = [_as_stored(step, stored) for step in self._conditions]

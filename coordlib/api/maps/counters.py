@@ -6,9 +6,10 @@ from typing import Any, Protocol
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.core.codec import encode_name
-from coordlib.api.core.guards import EncodedGuard, Guard, guard_of, write_gen
+from coordlib.api.core.guards import EncodedGuard, Guard, guard_of
 from coordlib.api.core.routing import shard_for
-from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
+from coordlib.api.core.scope import current_buffer
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.config import plain_name
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
@@ -43,12 +44,12 @@ class ReplicatedCounter:
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
         body = Counters.add.encode_guarded(guard, self.name, amount)
-        (value,) = yield from write_gen(self._node, body, guard)
+        (value,) = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         return int(value)
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
         body = Counters.set.encode_guarded(guard, self.name, value)
-        yield from write_gen(self._node, body, guard)
+        yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
 
 class TransactionCounter:
@@ -88,20 +89,21 @@ class TransactionCounter:
 class _CounterBase:
     """What `Counter` and `AsyncCounter` share."""
 
-    _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.map`
-
-    def __init__(self, node: Node, name: str) -> None:
+    def __init__(self, node: Node, name: str, *, within: WriteBuffer | None = None) -> None:
         self.name = plain_name(name)
         self._node = node = shard_for(node, name)
         self._replicated = ReplicatedCounter(node, encode_name(name, "counter"))
+        self._within = within  # set by `Transaction.counter`
+        if within is not None:
+            within.use(self._node)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def _backend(self) -> CounterBackend:
-        found = self._within or enclosing(self._node)
-        return self._replicated if found is None else TransactionCounter(found.buffer, self._replicated.name)
+        buffer = self._within or current_buffer(self._node)
+        return self._replicated if buffer is None else TransactionCounter(buffer, self._replicated.name)
 
     def _value_gen(self) -> OpGen[int]:
         return self._backend.value_gen()

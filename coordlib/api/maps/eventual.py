@@ -25,9 +25,9 @@ from coordlib.api.core.codec import (
     encode_name,
     key_range,
 )
+from coordlib.api.core.scope import current_buffer
 from coordlib.api.core.values import HasValues, K, V
 from coordlib.api.core.versions import merge_all
-from coordlib.api.core.write_buffer import enclosing
 from coordlib.api.maps.map import KeyRange, encode_range, updated_items
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config import milliseconds
@@ -95,7 +95,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             UsageError: In a transaction; or the map is known with another strategy.
             ForkedError, ClusterClosed, FatalError: The node cannot be used any more.
         """
-        if enclosing(self._node) is not None:
+        if current_buffer(self._node) is not None:
             raise UsageError(
                 f"the eventual map {self.name!r} cannot be used in a transaction, which could not undo or repeat that: use it "
                 "before or after, or a map without consistency='eventual'"

@@ -28,8 +28,9 @@ from coordlib.api.core.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, as
 from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.routing import shard_for
+from coordlib.api.core.scope import current_buffer
 from coordlib.api.core.values import HasValues, K, V
-from coordlib.api.core.write_buffer import Enclosing, enclosing
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.maps.backends import (
     KeyExpiry,
     MapBackend,
@@ -159,22 +160,29 @@ class Version(NamedTuple, Generic[V]):
 class _MapBase(HasValues[K, V]):
     """What `Map` and `AsyncMap` share: encode, ask the backend, decode."""
 
-    _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.map`
-
     def __init__(
-        self, node: Node, name: str, codec: Codec | None = None, value_type: type[V] | None = None
+        self,
+        node: Node,
+        name: str,
+        codec: Codec | None = None,
+        value_type: type[V] | None = None,
+        *,
+        within: WriteBuffer | None = None,
     ) -> None:
         super().__init__(name, codec, value_type)
         self._node = node = shard_for(node, name)
         self._replicated = ReplicatedMap(node, encode_name(name, "map"))
+        self._within = within  # set by `Transaction.map`
+        if within is not None:
+            within.use(self._node)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def _backend(self) -> MapBackend:
-        found = self._within or enclosing(self._node)
-        return self._replicated if found is None else TransactionMap(found.buffer, self._replicated.name)
+        buffer = self._within or current_buffer(self._node)
+        return self._replicated if buffer is None else TransactionMap(buffer, self._replicated.name)
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
         key: K = decode_key(key_data)

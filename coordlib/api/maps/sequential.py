@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from coordlib.api.core.base import Absent, Node, Revision
 from coordlib.api.core.codec import CANONICAL, Codec, encode_key
 from coordlib.api.core.routing import shard_for
+from coordlib.api.core.scope import current_block, current_buffer
 from coordlib.api.core.values import K, V
-from coordlib.api.core.write_buffer import current_transaction, enclosing
 from coordlib.api.maps.backends import LocalMap, reach_gen
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.maps.watches import revision_gen
@@ -72,7 +72,7 @@ class _SequentialBase(_MapBase[K, V]):
         """The value; _ABSENT: there is none; _ASK: only the node can tell."""
         local = self._local
         maps = local.maps
-        if maps is None or (current_transaction.get() is not None and enclosing(self._node)):
+        if maps is None or (current_block.get() is not None and current_buffer(self._node)):
             return _ASK
         record = maps.peek(local.name, encode_key(key))
         if not maps.context.is_readable:

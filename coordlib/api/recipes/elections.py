@@ -1,9 +1,9 @@
 """
 Leader election, and work that only one process does: `leader_only` and `once_per`.
 
-An election is a lock, and its holder leads. The leader announces itself with an `EphemeralKey`, which its grant guards.
+An election is a lock whose holder leads. The leader announces itself with an `EphemeralKey` that is guarded by its grant.
 
-Invariant: the tokens of the announcements of an election never fall.
+Invariant: the tokens in the announcements of an election never decrease.
 """
 
 from __future__ import annotations
@@ -11,23 +11,22 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, ClassVar, Final, Literal, NamedTuple, ParamSpec, TypeVar, overload
+from dataclasses import dataclass
+from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
-from coordlib.api.core.blocks import watched_exit
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.decorators import check_function, check_result
-from coordlib.api.core.guards import guard_of
 from coordlib.api.core.routing import shard_for
-from coordlib.api.locks.grants import Grant, GrantCallback, cancel_task, check_callback
-from coordlib.api.locks.holds import Hold, Holds
-from coordlib.api.locks.lock import AsyncLock, Lock, _Attempt, _LockBase
+from coordlib.api.locks.grants import Grant, GrantCallback
+from coordlib.api.locks.inspection import info_gen
+from coordlib.api.locks.lock import Acquisition, AsyncLock, Hold, Lock, Owner
+from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
 from coordlib.config import milliseconds, plain_name
 from coordlib.errors import (
     CoordError,
-    FlavourError,
     KeyExists,
     LockLost,
     NotHolder,
@@ -42,9 +41,10 @@ __all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
+L = TypeVar("L", Lock, AsyncLock)
 _LEADER: Final = "leader"
-_LOOKS_MAX: Final = 200
-_LOOK_PAUSE_SECONDS: Final = 0.01
+_POLLS_MAX: Final = 200
+_POLL_SECONDS: Final = 0.01
 
 
 class Leader(NamedTuple):
@@ -59,36 +59,70 @@ def _leader_of(items: Items) -> Leader | None:
     return Leader(*decode_value(items[_LEADER])) if _LEADER in items else None
 
 
-class _Candidacy(_LockBase):
-    """The lock of an election. An attempt succeeds only with the announcement. So a campaign outlives an outage there, too."""
+@dataclass
+class _Candidate:
+    """What an election object shares with its campaigns. `latest` is the last campaign that has won."""
 
-    announce_gen: Callable[[Grant], OpGen[None]]
+    prefix: KeyPrefix
+    payload: Any
+    latest: _Campaign | None = None
 
-    def _try_gen(self, timeout: float | None, attempt: _Attempt) -> OpGen[Grant]:
-        grant = yield from super()._try_gen(timeout, attempt)
+
+class _Campaign(Acquisition):
+    """An acquisition of an election's lock. It is granted only once it has been announced, and retracts that when it ends."""
+
+    def __init__(
+        self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None
+    ) -> None:
+        super().__init__(spec, timeout, owner)
+        self._candidate = candidate
+        self._announcement: EphemeralKey | None = None
+
+    def repeat(self) -> Acquisition:
+        return _Campaign(self._candidate, self.spec, self.timeout, self.owner)
+
+    def _request_token_gen(self) -> OpGen[int]:
+        token = yield from super()._request_token_gen()
         try:
-            yield from self.announce_gen(grant)
-            self._check_cancelled(attempt)
-        except BaseException as error:
-            grant._give_back()
-            if isinstance(error, LockLost) and not grant._is_broken:
-                raise SessionExpired(f"the session ended just when {self.name!r} was granted") from error
+            yield from self._announce_gen(token, self._candidate.payload)
+        except LockLost as error:
+            # The guard failed, so the session has expired or the lock was broken. Campaign again in either case.
+            raise SessionExpired(f"{self.name!r} was lost just after it was granted") from error
+        self.check_cancelled()
+        self._candidate.latest = self
+        return token
+
+    def proclaim_gen(self, payload: Any) -> OpGen[None]:
+        """Replace the announcement. If this raises, the caller must resign."""
+        previous = self._announcement
+        try:
+            yield from self._announce_gen(self.token, payload)
+            self.ensure_held()  # from here on, a loss or a resignation retracts the new announcement
+        except BaseException:
+            self._retract(previous)
+            self._retract(self._announcement)
             raise
-        return grant
+
+    def _announce_gen(self, token: int, payload: Any) -> OpGen[None]:
+        info = yield from info_gen(self.spec)
+        value = encode_value([info.owner, token, payload])
+        self._announcement = EphemeralKey(self._candidate.prefix, _LEADER, value, (self.spec.keys[0], token))
+        yield from self._announcement.write_gen()
+
+    def _retire(self) -> None:
+        super()._retire()
+        self._retract(self._announcement)
+        self._announcement = None
+
+    def _retract(self, announcement: EphemeralKey | None) -> None:
+        if announcement is not None:
+            self._node.submit(announcement.withdrawal())
 
 
-class _ThreadCandidacy(_Candidacy, Lock):
-    pass
-
-
-class _TaskCandidacy(_Candidacy, AsyncLock):
-    pass
-
-
-class _ElectionBase:
+class _ElectionBase(Generic[L]):
     """What `Election` and `AsyncElection` share."""
 
-    _lock_type: ClassVar[type[_Candidacy]]
+    _lock_class: type[L]
 
     def __init__(
         self,
@@ -99,105 +133,70 @@ class _ElectionBase:
         on_suspended: GrantCallback | None = None,
     ) -> None:
         encode_value(payload)  # raises if it cannot be stored
-        if on_lost is not None:
-            check_callback("on_lost", on_lost)
-        if on_lost is cancel_task and issubclass(self._lock_type, Lock):
-            raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = name = plain_name(name)
         self._node = node = shard_for(node, name)
         self._prefix = KeyPrefix(node, "election", name)
-        self._payload = payload
-        self._on_lost = on_lost
-        self._lock = self._lock_type(node, f"coordlib.election.{name}", None, self._lost, on_suspended)
-        self._lock.announce_gen = lambda grant: self._announce_gen(grant, self._payload)
-        self._announcements: dict[Grant, EphemeralKey] = {}
+        self._candidate = _Candidate(self._prefix, payload)
+        self._spec = lock_spec(node, _lock_name(name), on_lost=on_lost, on_suspended=on_suspended)
+        self._lock: L = self._lock_class(self._spec, functools.partial(_Campaign, self._candidate))
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def grant(self) -> Grant | None:
-        """The grant of this candidate while it leads. It reads the clock, and does not ask the cluster."""
-        grant = self._lock._latest_grant
-        return None if grant is None or grant.lost else grant
+        """The grant of this candidate while it leads, and otherwise None. It is judged by the local clock."""
+        return self._leadership
 
     @property
     def is_leader(self) -> bool:
-        """Whether this candidate leads now. See `grant`."""
-        return self.grant is not None
+        """Whether this candidate currently leads. See `grant`."""
+        return self._leadership is not None
 
-    def _watch_block(self) -> Callable[[], None]:
-        """See `watched_exit`."""
-        hold = self._lock._watch_block()
+    @property
+    def _leadership(self) -> _Campaign | None:
+        latest = self._candidate.latest
+        return latest if latest is not None and self._holds() and not latest.lost else None
 
-        def clean_up() -> None:
-            hold()
-            self._retract()
-
-        return clean_up
+    def _proclaim_gen(self, payload: Any) -> OpGen[None]:
+        encode_value(payload)  # raises if it cannot be stored
+        leadership = self._leadership
+        if leadership is None:
+            raise NotHolder(f"this candidate does not lead election {self.name!r}: call campaign() first")
+        try:
+            yield from leadership.proclaim_gen(payload)
+        except CoordError:
+            with suppress(CoordError):
+                yield from self._resign_gen()
+            raise
+        except BaseException:
+            for hold in self._holds():
+                hold.abandon()
+            raise
+        self._candidate.payload = payload
 
     def _holds(self) -> list[Hold]:
-        """What `resign` ends, in whichever thread or task it began: the latest leadership."""
-        grant = self._lock._latest_grant
-        return [] if grant is None else grant._uses
+        """Return what `resign` ends: the holds of the latest leadership, in whichever thread or task it began."""
+        latest = self._candidate.latest
+        return [] if latest is None else [hold for hold in latest.holds if hold.lock is self._lock]
 
-    def _lost(self, grant: Grant) -> None:
-        self._retract()  # the session lives on if the lock was broken
-        if self._on_lost is not None:
-            self._on_lost(grant)
-
-    def _retract(self) -> None:
-        """Withdraw the announcements of grants that have ended."""
-        for grant, ephemeral in self._announcements.copy().items():
-            if grant.lost or grant._is_left:
-                self._announcements.pop(grant, None)
-                with suppress(CoordError):  # the cluster was closed, which has removed it
-                    self._node.driver.submit(ephemeral.withdrawal())
-
-    def _announce_gen(self, grant: Grant, payload: Any) -> OpGen[None]:
-        """If this raises, the caller must release the grant."""
-        info = yield from self._lock._record_gen()
-        value = encode_value([info.owner, grant.token, payload])
-        ephemeral = EphemeralKey(self._prefix, _LEADER, value, guard_of(grant, self._node))
-        try:
-            yield from ephemeral.write_gen()
-            self._announcements[grant] = ephemeral
-            grant.ensure_held()  # from here on, a loss or a resignation finds the announcement
-        except BaseException:
-            yield ephemeral.withdrawal()
-            raise
-        self._payload = payload
-
-    def _check_proclaim(self, payload: Any) -> Grant:
-        encode_value(payload)  # raises if it cannot be stored
-        grant = self.grant
-        if grant is None:
-            raise NotHolder(f"this handle does not lead election {self.name!r}: call campaign() first")
-        return grant
+    def _resign_gen(self) -> OpGen[None]:
+        for hold in self._holds():
+            yield from hold.release_gen()
 
     def _leader_gen(self) -> OpGen[Leader | None]:
         _, items = yield from self._prefix.read_gen()
         leader = _leader_of(items)
-        if leader is None or leader.token != (yield from self._lock._record_gen()).token:
+        if leader is None or leader.token != (yield from info_gen(self._spec)).token:
             return None  # an announcement may outlast its grant for a moment
         return leader
 
-    def _leadership_gen(self) -> OpGen[Grant | Literal[False] | None]:
-        """The grant of the candidate of this process that leads. False: another one leads. None: nobody leads."""
-        node, body = self._node, Locks.info.encode(self._lock.name.encode())
-        for _ in range(_LOOKS_MAX):
-            holder, *_ = yield from ask_gen(node, RequestKind.QUERY, body)
-            view = node.driver.view
-            if holder is None or holder[0] != view.session_id:
-                return None if holder is None else False
-            for grant in list(view.grants.values()):
-                if grant.name == self._lock.name and grant._holds:
-                    return False if grant.lost or grant._is_left else grant
-            yield Pause(_LOOK_PAUSE_SECONDS)  # another thread or task is just winning, or resigning
-        return False
+
+def _lock_name(election: str) -> str:
+    return f"coordlib.election.{election}"
 
 
-class Election(_ElectionBase):
+class Election(_ElectionBase[Lock]):
     """
     One candidate of an election: `with cluster.election("scheduler") as grant` runs its block as the leader.
 
@@ -207,8 +206,7 @@ class Election(_ElectionBase):
     .. versionadded:: 0.1
     """
 
-    _lock_type = _ThreadCandidacy
-    _lock: _ThreadCandidacy
+    _lock_class = Lock
 
     def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
@@ -217,10 +215,7 @@ class Election(_ElectionBase):
         A candidate that leads already gets its grant at once. Arguments and errors are those of `Lock.acquire`. After an error
         it does not lead.
         """
-        try:
-            return self.grant or self._lock.acquire(blocking, timeout)
-        finally:
-            self._retract()
+        return self.grant or self._lock.acquire(blocking, timeout)
 
     def proclaim(self, payload: Any) -> None:
         """
@@ -229,13 +224,7 @@ class Election(_ElectionBase):
         Raises:
             NotHolder: This candidate does not lead.
         """
-        grant = self._check_proclaim(payload)
-        try:
-            self._node.run(self._announce_gen(grant, payload))
-        except BaseException:
-            with suppress(CoordError):
-                self.resign()
-            raise
+        self._node.run(self._proclaim_gen(payload))
 
     def resign(self) -> None:
         """
@@ -245,21 +234,14 @@ class Election(_ElectionBase):
             LockLost: The leadership had been lost before; another process may have led meanwhile.
         """
         self._lock.cancel()
-        try:
-            for hold in self._holds():
-                self._lock._end(hold)
-        finally:
-            self._retract()
+        if self._holds():
+            self._node.run(self._resign_gen())
 
     def __enter__(self) -> Grant:
         return self._lock.__enter__()
 
-    @watched_exit
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        try:
-            self._lock.__exit__(kind, error, trace)
-        finally:
-            self._retract()
+        self._lock.__exit__(kind, error, trace)
 
     def leader(self) -> Leader | None:
         """The present leader. None: there is none, or the leadership is just changing hands."""
@@ -270,51 +252,34 @@ class Election(_ElectionBase):
         return Observer(self._node, self._prefix, _leader_of)
 
 
-class AsyncElection(_ElectionBase, AsyncBlock):
+class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
     """
     `Election` for tasks, and for `async with`. A cancelled campaign is withdrawn.
 
     .. versionadded:: 0.1
     """
 
-    _lock_type = _TaskCandidacy
-    _lock: _TaskCandidacy
+    _lock_class = AsyncLock
 
     async def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """See `Election.campaign`."""
-        try:
-            return self.grant or await self._lock.acquire(blocking, timeout)
-        finally:
-            self._retract()
+        return self.grant or await self._lock.acquire(blocking, timeout)
 
     async def proclaim(self, payload: Any) -> None:
         """See `Election.proclaim`."""
-        grant = self._check_proclaim(payload)
-        try:
-            await self._node.arun(self._announce_gen(grant, payload))
-        except BaseException:
-            with suppress(CoordError):
-                await self.resign()
-            raise
+        await self._node.arun(self._proclaim_gen(payload))
 
     async def resign(self) -> None:
         """See `Election.resign`."""
         self._lock.cancel()
-        try:
-            for hold in self._holds():
-                await self._lock._end(hold)
-        finally:
-            self._retract()
+        if self._holds():
+            await self._node.arun(self._resign_gen())
 
     async def __aenter__(self) -> Grant:
         return await self._lock.__aenter__()
 
-    @watched_exit
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        try:
-            await self._lock.__aexit__(kind, error, trace)
-        finally:
-            self._retract()
+        await self._lock.__aexit__(kind, error, trace)
 
     async def leader(self) -> Leader | None:
         """See `Election.leader`."""
@@ -334,16 +299,30 @@ class LeaderOnly:
         self._node = node = shard_for(node, name)
         self._name = plain_name(name)
         self._is_async = is_async
-        self._leadership_gen = Election(node, name)._leadership_gen
+        self._key = lock_spec(node, _lock_name(self._name)).keys[0]
 
-    def _lead(self) -> Grant | None:
+    def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
+        """Return the grant if a candidate in this process leads, False if another one does, and None if there is no leader."""
+        for _ in range(_POLLS_MAX):
+            holder, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
+            session = self._node.driver.view
+            if holder is None or holder[0] != session.session_id:
+                return None if holder is None else False
+            for grant in list(session.grants.values()):
+                if isinstance(grant, _Campaign) and grant.spec.keys == (self._key,) and grant.holds:
+                    is_leading = any(hold.owner is not None for hold in grant.holds) and not grant.lost
+                    return grant if is_leading else False
+            yield Pause(_POLL_SECONDS)  # another thread or task is in the middle of winning or resigning
+        return False
+
+    def _lead(self) -> Acquisition | None:
         grant = self._node.run(self._leadership_gen())
         if grant is None:
             Election(self._node, self._name).campaign(blocking=False)
             grant = self._node.run(self._leadership_gen())  # another thread of this process may have won
         return grant or None
 
-    async def _alead(self) -> Grant | None:
+    async def _alead(self) -> Acquisition | None:
         grant = await self._node.arun(self._leadership_gen())
         if grant is None:
             await AsyncElection(self._node, self._name).campaign(blocking=False)
@@ -381,13 +360,14 @@ class LeaderOnly:
 
 
 @contextmanager
-def _holding(grant: Grant) -> Iterator[None]:
-    """A further block of the grant. So the transactions in it check the grant, and a resignation waits for its end."""
-    hold = Hold(Holds(grant.name, counts=False), None, is_block=True)
+def _holding(grant: Acquisition) -> Iterator[None]:
+    """Hold the grant during a call, so that its transactions check the grant and a resignation waits for it."""
+    hold = Hold(None, None, grant, is_block=True)
     try:
         hold.begin(grant)
         yield
     finally:
+        hold.is_block = False
         hold.abandon()
 
 

@@ -13,7 +13,8 @@ from coordlib.api.core.codec import decode_value, encode_name, encode_value
 from coordlib.api.core.guards import EncodedGuard
 from coordlib.api.core.positions import join, part_of, parts_of, widen_error, with_part
 from coordlib.api.core.routing import Shard, ask_each_gen, count_gen
-from coordlib.api.core.write_buffer import Enclosing, WriteBuffer, enclosing
+from coordlib.api.core.scope import current_buffer
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import (
     LockLost,
@@ -268,10 +269,10 @@ def _question(name: bytes) -> Part:
     return Streams.read.part(name, UINT_MAX)
 
 
-def streams_of(node: Node, within: Enclosing | None = None) -> ReplicatedStreams:
+def streams_of(node: Node, within: WriteBuffer | None = None) -> ReplicatedStreams:
     """The streams as the caller sees them, who may be in a transaction."""
-    found = within or enclosing(node)
-    return ReplicatedStreams(node) if found is None else TransactionStreams(node, found.buffer)
+    buffer = within or current_buffer(node)
+    return ReplicatedStreams(node) if buffer is None else TransactionStreams(node, buffer)
 
 
 def _digest(events: Sequence[NewEvent]) -> int:

@@ -18,7 +18,8 @@ from coordlib.api.core.codec import encode_name, encode_value
 from coordlib.api.core.guards import Guard, guard_of
 from coordlib.api.core.positions import part_of, widen_error, with_part
 from coordlib.api.core.routing import ask_each_gen, count_gen, stream_shard
-from coordlib.api.core.write_buffer import Enclosing, enclosing
+from coordlib.api.core.scope import current_buffer
+from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
 from coordlib.config import milliseconds, plain_name
@@ -295,12 +296,13 @@ def encode_category(category: str | None) -> bytes | None:
 class _StreamBase:
     """What `Stream` and `AsyncStream` share."""
 
-    _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.stream`
-
-    def __init__(self, node: Node, name: str) -> None:
+    def __init__(self, node: Node, name: str, *, within: WriteBuffer | None = None) -> None:
         encode_name(name, "stream")
         self.name = plain_name(name)
         self._node = stream_shard(node, name)
+        self._within = within  # set by `Transaction.stream`
+        if within is not None:
+            within.use(self._node)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -333,7 +335,7 @@ class _StreamBase:
         return page.version
 
     def _delete_gen(self, expected: int) -> OpGen[int]:
-        if self._within or enclosing(self._node):
+        if self._within or current_buffer(self._node):
             raise UsageError("a stream cannot be deleted in a transaction")
         body = machine.Streams.delete.encode(encode_name(self.name, "stream"), expected)
         version, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)

@@ -1,6 +1,16 @@
 """
-Transactions and services on the caller's side. The protocol is in `coordlib.txn`.
+The caller's side of transactions and services. The commit protocol itself is in `coordlib.txn`.
 
-Begin with `transaction`. `decorators` runs a function again after a conflict. `coordinator` finishes transactions in the
-background. `services` calls another application, and `hosting` answers such calls.
+A transaction is composed of three parts:
+
+* Its **scope** (`coordlib.api.core.scope`) says which code is inside it, and holds its hooks and pending writes.
+* Its **life cycle** (`lifecycle`) is the state machine that runs from the start of a block to its end.
+* Its **finisher** does the work at the end. An `initiator` commits, a `callee` votes, and a nested block only joins.
+
+`transaction` has the public classes, which are a thin layer over these parts, and `decorators` runs a function again after a
+conflict. `enlisting` adds databases to a transaction, and `locks` retains its locks.
+
+`services` calls other applications, and `hosting` answers those calls. `exports` carries a transaction over HTTP.
+
+Each process has one `coordinator`, which assigns transaction ids (`gtids`) and finishes interrupted commits (`agent`).
 """

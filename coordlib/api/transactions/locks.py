@@ -1,366 +1,298 @@
 """
-The locks in and around one transaction.
+The locks in and around a transaction.
 
-A transaction has a `Hold` of its own on each lock that is taken or released inside it. So the lock stays held after its block,
-like `pg_advisory_xact_lock`, and a later block gets the same grant. The commit adds the locks that are open around it.
-`coordlib.txn.locks` says how it checks them all.
+A transaction retains every lock that is acquired or released inside it. Such a lock stays held after its own block, like
+`pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant. At the commit, the transaction also
+retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how the commit checks them all.
 
-Transactions that keep their locks can deadlock, with each other and with the row locks of a database. No process sees all of
-these waits. So a transaction that holds something limits its wait, and then has a conflict. A decorated function runs again,
-and takes all the locks that it has asked for first, in the order of their names.
+Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process can
+see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when the limit
+is reached. A decorated function then runs again, and first takes the locks that it asked for, in the order of their names.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, NamedTuple
+from dataclasses import dataclass, field
+from typing import Final
 
-from coordlib import fork
 from coordlib.api.core.base import Node
-from coordlib.api.core.guards import OpenGuard
-from coordlib.api.core.routing import Shard, root_of
-from coordlib.api.core.write_buffer import WriteBuffer
-from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.holds import Hold, open_holds
-from coordlib.api.locks.lock import _Attempt, _LockBase
-from coordlib.errors import (
-    CoordError,
-    LockTimeout,
-    TransactionAborted,
-    TransactionConflict,
-    UpgradeConflict,
-)
-from coordlib.machine.locks import SHARED, Locks
-from coordlib.ops.request import OpGen, Pause, Request, SessionState, StepResult, Success, Together
+from coordlib.api.core.routing import index_of, root_of
+from coordlib.api.core.scope import current_scope
+from coordlib.api.locks.lock import Acquisition, Hold, context_holds
+from coordlib.api.locks.spec import LockSpec
+from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
+from coordlib.machine.locks import SHARED
+from coordlib.ops.request import OpGen, Pause, SessionState, Success, Together
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.transaction import TransactionRecord
-from coordlib.wire.messages import RequestKind
+from coordlib.txn.transaction import Work
 
-__all__ = ["TransactionLocks", "Wanted"]
+__all__ = ["LockHistory", "TransactionLocks"]
 
 RISKY_WAIT_MS: Final = 50
-"""A run that can be repeated waits so long for a lock that is out of order, or that comes after work in a database."""
+"""How long a function that can run again waits for a lock that is out of order, or that follows work in a database."""
 
 ORDERED_WAIT_MS: Final = 1000
-"""And so long for any other lock, unless it is its first. It is PostgreSQL's default for `deadlock_timeout`."""
+"""How long it waits for any other lock except its first. This is the default of PostgreSQL's `deadlock_timeout`."""
 
 POLL_SECONDS: Final = 0.002
 
-Wanted = dict[tuple[tuple[bytes, ...], int], tuple[_LockBase, float | None]]
-"""The locks that a transaction has asked for: names and permits -> handle and timeout."""
 
+@dataclass
+class LockHistory:
+    """
+    What the runs of one call of a decorated function know about its locks.
 
-class _Plan(NamedTuple):
-    """How a transaction gets a lock that it may have already, in whole or in part."""
+    Attributes:
+        wanted: The latest request for each lock that a run has asked for, by the lock's keys.
+        may_run_again: Whether another run would follow a conflict in the current one.
+        caused_conflict: Whether the current run has had a conflict over a lock.
+    """
 
-    held: list[Grant]
-    upgrades: list[tuple[bytes, Grant]]  # names that it has only as a reader
-    missing: list[bytes]
+    wanted: dict[tuple[bytes, ...], Acquisition] = field(default_factory=dict)
+    may_run_again: bool = False
+    caused_conflict: bool = False
 
 
 class TransactionLocks:
-    """
-    The locks of one transaction, or of one service's part in it.
+    """The locks of a transaction, or of a callee's part in one. It implements `LockKeeper` and `ServiceLocks`."""
 
-    Attributes:
-        wanted: Includes the locks of earlier runs of the same call.
-        may_run_again: Whether a conflict is followed by another run.
-        has_conflict: A lock has caused a conflict.
-    """
-
-    def __init__(self, node: Node, record: TransactionRecord) -> None:
-        self.wanted: Wanted = {}
-        self.may_run_again = self.has_conflict = False
+    def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
+        self.is_open = True
         self._node = node
-        self._record = record
-        self._process = fork.process()
-        self._has_ended = False
-        self._holds: dict[Grant, Hold] = {}
-        self._taking: dict[bytes, _Attempt] = {}  # its tasks ask the cluster for a name one at a time
-        self._timed_out: list[list[bytes]] = []  # in `take_first_gen`
-        self._guards: list[OpenGuard] = []
+        self._work = work
+        self._history = history or LockHistory()
+        self._kept: dict[Acquisition, None] = {}
+        # Tasks of one transaction ask for each key one at a time.
+        self._turns: dict[bytes, Acquisition] = {}
+        # Taken by `take_first_gen`, and not asked for in this run yet.
+        self._unclaimed: set[Acquisition] = set()
+        self._timed_out: set[tuple[bytes, ...]] = set()  # the keys that `take_first_gen` could not get
 
-    @property
-    def is_open(self) -> bool:
-        """Whether it takes further locks. A task that outlives it, and a forked child, have theirs for themselves."""
-        return not self._has_ended and self._process is fork.process()
+    def applies_to(self, node: Node) -> bool:
+        if not self.is_open or root_of(node) is not self._node:
+            return False
+        scope = current_scope(node)
+        return scope is not None and scope.work is self._work and scope.is_open
 
-    @property
-    def is_holding(self) -> bool:
-        return bool(self._holds)
-
-    def keep(self, grant: Grant) -> None:
-        """Hold this lock until the transaction has ended."""
-        self._holds.setdefault(grant, Hold(grant._lock._holds, None, is_block=False)).attach(grant)
-        if self._has_ended:  # another thread has ended it meanwhile
-            self.abandon()
-
-    def is_last_holder(self, grant: Grant, ended: list[Hold]) -> bool:
-        """Whether nothing else holds the grant when these holds have ended."""
-        return grant._holds.keys() <= {*ended, self._holds.get(grant)}
+    def keep(self, acquisition: Acquisition) -> None:
+        self._kept[acquisition] = None
+        if not acquisition.retain(self):
+            self._kept.pop(acquisition, None)  # another thread has just released it
+        if not self.is_open:
+            self.abandon()  # another thread has just ended the transaction
 
     # -- acquiring
 
-    def acquire_gen(
-        self, lock: _LockBase, timeout: float | None, attempt: _Attempt, hold: Hold, buffer: WriteBuffer
-    ) -> OpGen[Grant]:
+    def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
         """
-        Acquire a lock for a hold of the application, and keep it.
+        See `LockKeeper`. Besides the errors of `Acquisition.acquire_gen`, this raises:
 
-        Raises:
-            TransactionConflict: The wait may be a deadlock, or a database has taken its snapshot before.
-            TransactionAborted: The transaction's timeout is over. The others are those of `_LockBase._acquire_gen`.
+        * `TransactionConflict` if the wait may be a deadlock, or if a database has already taken its snapshot.
+        * `TransactionAborted` if the transaction times out.
+        * `UsageError` if the transaction has one of the names in another mode, or as part of another multilock.
         """
-        buffer.check_open()
-        is_downgrade = lock._base is not None and lock._terms.permits > 1
-        if not is_downgrade:
-            self.wanted[tuple(lock._names), lock._terms.permits] = lock, timeout
-        elif lock._base is not None:
-            self.keep(lock._base)  # readers must wait for the commit
+        scope = current_scope(acquisition.spec.node)
+        assert scope is not None  # `applies_to` was true
+        scope.buffer.check_open()
+        self._check_overlaps(acquisition.spec)
+        self._history.wanted[acquisition.spec.keys] = acquisition.repeat()
+        if acquisition.spec.keys in self._timed_out:
+            # Its time was used up at the start of this run.
+            acquisition.timeout = acquisition.deadline_ms = 0
         try:
-            grants = yield from self._take_gen(
-                lock, 0 if lock._names in self._timed_out else timeout, attempt
-            )
-            buffer.lock_taken()
-            # The newest token is greater than those of all earlier holders of all the names.
-            *parts, grant = sorted(grants, key=lambda each: each._token)
-            for part in parts:
-                hold.parts = [*hold.parts, Hold(hold.holds, hold.owner, is_block=False)]
-                hold.parts[-1].attach(part)
-            grant._parts = [*grant._parts, *parts]
-            hold.begin(grant)
-            lock._grant, grant._owner = grant, hold.owner
-            return grant
-        finally:
-            self._end_taking(attempt)
-
-    def take_first_gen(self, lock: _LockBase, timeout: float | None, buffer: WriteBuffer) -> OpGen[None]:
-        """Take a lock that an earlier run has asked for. Raises as `acquire_gen`, but never `LockTimeout`."""
-        if lock._base is not None and lock._base._is_released:
-            lock = lock._for_part(lock._names, None)
-        attempt = _Attempt()
-        try:
-            yield from self._take_gen(lock, timeout, attempt)
-            buffer.lock_taken()
-        except LockTimeout:
-            self._timed_out.append(lock._names)  # the function gets this error where it expects it
-        finally:
-            self._end_taking(attempt)
-
-    def _end_taking(self, attempt: _Attempt) -> None:
-        for name, taker in list(self._taking.items()):
-            if taker is attempt:
-                del self._taking[name]
-
-    def _take_gen(self, lock: _LockBase, timeout: float | None, attempt: _Attempt) -> OpGen[list[Grant]]:
-        """Returns grants that cover the lock."""
-        if (grant := lock._take_at_once(attempt)) is not None:
-            yield from self._adopt_gen(grant, attempt)
-            return [grant]
-        plan = yield from self._plan_gen(lock, timeout, attempt)
-        for grant in plan.held:
-            (grant.ensure_held if grant._limit is None else grant.extend)()
-        parts = [lock._for_part([name], reader) for name, reader in plan.upgrades]
-        if plan.missing:
-            parts.append(lock if plan.missing == lock._names else lock._for_part(plan.missing, None))
-        for part in parts:
-            plan.held.append(
-                (yield from self._claim_gen(part, timeout, attempt, is_implied=part is not lock))
-            )
-        return plan.held
-
-    def _plan_gen(self, lock: _LockBase, timeout: float | None, attempt: _Attempt) -> OpGen[_Plan]:
-        """Wait for the other tasks of this transaction. The cluster cannot: their releases do not reach it."""
-        deadline_ms, may_reenter = (
-            lock._deadline_of(timeout, attempt),
-            timeout != 0 and not lock._holds.counts,
-        )
-        lock._attempts[attempt] = None
-        try:
-            while True:
-                if all(self._taking.setdefault(name, attempt) is attempt for name in lock._names):
-                    plan = self._plan(lock, attempt.owner if may_reenter else None)
-                    if plan is not None:
-                        return plan
-                self._end_taking(attempt)
-                lock._check_cancelled(attempt)
-                if self._node.clock() >= deadline_ms:
-                    raise LockTimeout(f"lock {lock.name!r} is in use in this transaction", lock=lock.name)
-                if self._node.clock() >= self._record.expires_ms and self.is_open:
-                    raise self._too_late(lock)
-                yield Pause(POLL_SECONDS)
-        finally:
-            lock._attempts.pop(attempt, None)
-
-    def _plan(self, lock: _LockBase, reentering: object) -> _Plan | None:
-        """None: a block in this transaction is in the way. Those of the thread or task `reentering` are not."""
-        plan, permits, base = _Plan([], [], []), lock._terms.permits, lock._base
-        if base is not None and _permits_of(base) == permits:
-            return _Plan([base], [], [])  # an upgrade of a reader that got the writer's grant
-        if base is not None and permits > 1:
-            return _Plan([], [], lock._names)  # a downgrade waits for nobody
-        for name in lock._names:
-            grants = [each for each in list(self._holds) if name in _names_of(each) and each is not base]
-            free = [
-                each
-                for each in grants
-                if _permits_of(each) == permits == SHARED
-                or all(user.owner is reentering for user in each._uses)
-            ]
-            enough = [each for each in free if _permits_of(each) in (1, permits)]
-            if enough:
-                plan.held.extend({enough[0]}.difference(plan.held))
-            elif free != grants and len(grants) >= min(permits, *map(_permits_of, grants)):
-                return None
-            elif permits == 1 and free and _permits_of(free[0]) == SHARED:
-                plan.upgrades.append((name, free[0]))
+            granted = yield from self._wait_for_turn_gen(acquisition)
+            if granted is None:
+                granted = acquisition
+                yield from self._request_gen(acquisition)
+            elif granted.spec.ttl_ms is None:
+                granted.ensure_held()
             else:
-                plan.missing.append(name)
-        return plan
+                granted.extend()
+            self._unclaimed.discard(granted)
+            scope.buffer.lock_taken()
+            hold.begin(granted)
+        finally:
+            self._end_turn(acquisition)
 
-    def _claim_gen(
-        self, lock: _LockBase, timeout: float | None, attempt: _Attempt, *, is_implied: bool
-    ) -> OpGen[Grant]:
-        """Ask the cluster. `is_implied`: the application has not asked for this upgrade or part by itself."""
-        now, deadline_ms = self._node.clock(), lock._deadline_of(timeout, attempt)
-        limit_ms = now + self._wait_limit_ms(lock, self._record.expires_ms - now)
-        attempt.deadline_ms = min(deadline_ms, limit_ms)
+    def take_first_gen(self, earlier: Acquisition) -> OpGen[None]:
+        """Before a function runs again, take a lock that an earlier run asked for."""
+        acquisition, scope = earlier.repeat(), current_scope(earlier.spec.node)
+        assert scope is not None
         try:
-            grant = yield from lock._acquire_gen(limit_ms - now if timeout is None else timeout, attempt)
+            yield from self._request_gen(acquisition)
         except LockTimeout:
-            if deadline_ms <= limit_ms:
-                raise
-            if not (self._holds or self._record.participants):
-                raise self._too_late(lock) from None
-            raise self._conflict(f"it waited for lock {lock.name!r}, which may be a deadlock") from None
-        except UpgradeConflict as error:
-            if not is_implied:
-                raise
-            raise self._conflict(f"it and another reader of lock {lock.name!r} both want to write") from error
-        attempt.deadline_ms = deadline_ms
-        yield from self._adopt_gen(grant, attempt)
-        return grant
+            self._timed_out.add(acquisition.spec.keys)  # the function gets this error where it expects it
+        else:
+            self._unclaimed.add(acquisition)
+            scope.buffer.lock_taken()
+        finally:
+            acquisition.abandon()  # does nothing if it was retained
 
-    def _wait_limit_ms(self, lock: _LockBase, left_ms: int) -> int:
-        """How long to wait before the wait counts as a deadlock. In each circle of locks, one is out of order."""
-        is_out_of_order = any(_names_of(grant)[-1] >= lock._names[0] for grant in list(self._holds))
-        if not self.may_run_again:
-            limit_ms = left_ms // 2 if is_out_of_order else left_ms  # the other one has time left to commit
-        elif is_out_of_order or self._record.participants:
+    def _check_overlaps(self, spec: LockSpec) -> None:
+        for other in self._kept.copy():
+            theirs = other.spec
+            is_same = (theirs.keys, theirs.permits) == (spec.keys, spec.permits)
+            if is_same or set(theirs.keys).isdisjoint(spec.keys):
+                continue
+            if other not in self._unclaimed:
+                raise UsageError(
+                    f"this transaction already holds lock {theirs.name!r}, so it cannot take {spec.name!r} in another mode "
+                    "or as part of another multilock. Take the strongest lock that you need at the start"
+                )
+            self._history.wanted.pop(theirs.keys, None)  # this run needs other locks than the previous one
+            self._let_go(other)
+
+    def _wait_for_turn_gen(self, acquisition: Acquisition) -> OpGen[Acquisition | None]:
+        """
+        Wait for the other tasks of this transaction, which the cluster cannot do because their releases never reach it.
+
+        Return an acquisition that can be used again, or None if the cluster has to be asked.
+        """
+        spec = acquisition.spec
+        while True:
+            if all(self._turns.setdefault(key, acquisition) is acquisition for key in spec.keys):
+                self._check_overlaps(spec)
+                same = [other for other in self._kept.copy() if other.spec.keys == spec.keys]
+                for other in same:
+                    if _may_share(other, acquisition):
+                        return other
+                if len(same) < spec.permits:
+                    return None
+            self._end_turn(acquisition)
+            acquisition.check_cancelled()
+            now = self._node.clock()
+            if now >= acquisition.deadline_ms:
+                raise LockTimeout(f"lock {spec.name!r} is in use in this transaction", lock=spec.name)
+            if now >= self._work.expires_ms and self.is_open:
+                raise self._timed_out_waiting(spec)
+            yield Pause(POLL_SECONDS)
+
+    def _end_turn(self, acquisition: Acquisition) -> None:
+        for key in acquisition.spec.keys:
+            if self._turns.get(key) is acquisition:
+                del self._turns[key]
+
+    def _request_gen(self, acquisition: Acquisition) -> OpGen[None]:
+        """Get a lock from the cluster, and retain it."""
+        spec, own_deadline_ms = acquisition.spec, acquisition.deadline_ms
+        acquisition.deadline_ms = min(own_deadline_ms, self._node.clock() + self._deadlock_limit_ms(spec))
+        try:
+            yield from acquisition.acquire_gen()
+        except LockTimeout:
+            if acquisition.deadline_ms == own_deadline_ms:
+                raise
+            if not (self._kept or self._work.participants):
+                raise self._timed_out_waiting(spec) from None
+            raise self._conflict(f"it waited for lock {spec.name!r}, which may be a deadlock") from None
+        if not self.is_open:
+            return  # the caller has outlived the transaction, and has the lock for itself
+        self.keep(acquisition)
+        if spec.permits in (1, SHARED):  # the permit of a semaphore does not protect data
+            yield from self._check_snapshots_gen(spec)
+
+    def _deadlock_limit_ms(self, spec: LockSpec) -> int:
+        """Return how long to wait before assuming a deadlock. Every cycle of locks includes one that is out of order."""
+        left_ms = self._work.expires_ms - self._node.clock()
+        is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
+        if not self._history.may_run_again:
+            # Leave the other transaction time to commit.
+            limit_ms = left_ms // 2 if is_out_of_order else left_ms
+        elif is_out_of_order or self._work.participants:
             limit_ms = min(RISKY_WAIT_MS, left_ms)
         else:
-            limit_ms = min(ORDERED_WAIT_MS, left_ms // 2) if self._holds else left_ms
+            limit_ms = min(ORDERED_WAIT_MS, left_ms // 2) if self._kept else left_ms
         return max(1, limit_ms)
 
-    def _adopt_gen(self, grant: Grant, attempt: _Attempt) -> OpGen[None]:
-        """Keep a grant. If it is new, check that reads under it will see what its last holder has written."""
-        is_new = not (grant._holds or grant._lock._terms.beside) and _permits_of(grant) in (1, SHARED)
-        if not self.is_open:
-            return
-        self.keep(grant)
-        attempt.grant = attempt.ask = attempt.wait = attempt.limit = None  # a later error does not undo it
-        for participant in list(self._record.participants) if is_new else ():
+    def _check_snapshots_gen(self, spec: LockSpec) -> OpGen[None]:
+        """Check that reads under a new lock will see what its previous holder wrote."""
+        for participant in self._work.participants.copy():
             if isinstance(participant, LocalParticipant) and (yield from participant.has_snapshot_gen()):
-                self._record.doomed = why = (
-                    f"it took lock {grant.name!r} after {participant.branch.resource.name!r} had taken its snapshot, so "
+                why = (
+                    f"it took lock {spec.name!r} after {participant.branch.resource.name!r} had taken its snapshot, so "
                     "reads under the lock could be stale"
                 )
+                self._work.doom(why)
                 raise self._conflict(why)
 
     def _conflict(self, why: str) -> TransactionConflict:
-        self.has_conflict = True
+        self._history.caused_conflict = True
         return TransactionConflict(
             f"the transaction has a conflict: {why}. Take all locks first, in the order of their names; "
             "@cluster.transactional does that when it runs again",
             reason="conflict",
-            gtid=self._record.gtid,
+            gtid=self._work.gtid,
         )
 
-    def _too_late(self, lock: _LockBase) -> TransactionAborted:
-        self._record.doomed = why = f"its timeout ended while it waited for lock {lock.name!r}"
-        return TransactionAborted(
-            f"the transaction was aborted (deadline): {why}", reason="deadline", gtid=self._record.gtid
-        )
+    def _timed_out_waiting(self, spec: LockSpec) -> TransactionAborted:
+        return self._work.abort_later("deadline", f"it timed out while waiting for lock {spec.name!r}")
 
-    # -- the end
+    # -- committing and releasing
 
-    def keep_open_ones(self) -> None:
-        """Keep the locks that are open around the caller. One from `acquire` is only pinned, if it is still held."""
-        for hold in open_holds():
-            grant = hold.grant
-            if grant is None or grant in self._holds or grant._view.state is SessionState.INHERITED:
-                continue
-            if hold.is_block or (self._record.participants and not grant.lost):
-                self.keep(grant)
-                if not hold.is_open:  # another thread has released it meanwhile
-                    self._holds.pop(grant).abandon()
+    def collect(self, home: Node | None = None) -> list[HeldLock]:
+        """
+        Also retain the locks that the caller holds around the transaction, and return the result of `held`.
+
+        The lock of a `with` block must still be held at the commit. One from `acquire()` may have nothing to do with this
+        transaction, so it is retained only while it is held, and only to keep it from passing on before the branches finish.
+        """
+        for hold in context_holds():
+            acquisition = hold.acquisition
+            is_ours = hold.is_open and acquisition.session.state is not SessionState.INHERITED
+            if is_ours and (hold.is_block or (self._work.participants and not acquisition.lost)):
+                self.keep(acquisition)
+        return self.held(home) if self._kept else []
 
     def held(self, home: Node | None = None) -> list[HeldLock]:
-        """All its locks, for the commit. `home` is the shard of its maps."""
-        found = []
-        for grant in list(self._holds):
-            node, guard = grant._node, None
-            with suppress(CoordError):  # the lock is lost, which `ensure_held` tells
-                if root_of(node) is self._node or node.cluster_uuid == self._node.cluster_uuid:
-                    guard = grant._lock_name, grant._token
-                    guard = grant._guard()
-            if isinstance(guard, OpenGuard):
-                self._guards.append(guard)
-            is_home = home is not None and (
-                node.shard_count == 1 or (home.shard_count > 0 and _index_of(home) == _index_of(node))
-            )
-            found.append(HeldLock(grant.ensure_held, guard, None if is_home else _index_of(node)))
-        return found
+        """Describe the locks for the commit. `home` is the shard that will record the decision."""
+        return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
 
-    def release_gen(self, *, is_finished: bool) -> OpGen[None]:
-        """
-        Release the locks whose blocks have ended, and wait a moment until others see that. It never fails.
+    def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
+        node, guard = acquisition.spec.node, None
+        with suppress(CoordError):  # its cluster object was closed, which `ensure_held` will report
+            if root_of(node) is self._node or node.cluster_uuid == self._node.cluster_uuid:
+                guard = acquisition.spec.keys[0], acquisition.token
+        is_home = home is not None and (
+            node.shard_count == 1 or (home.shard_count > 0 and index_of(home) == index_of(node))
+        )
+        return HeldLock(acquisition.ensure_held, guard, None if is_home else index_of(node))
 
-        Args:
-            is_finished: All branches have finished. Otherwise only the cluster knows when a kept lock may be used again.
-        """
-        self._has_ended = True
-        while is_finished and self._guards:
-            self._guards.pop().resolve()
-        self._holds = {grant: hold for grant, hold in self._holds.items() if not grant._is_released}
-        grants = [
-            grant
-            for grant, hold in list(self._holds.items())
-            if hold.end() and not grant._holds and type(grant) is Grant and root_of(grant._node) is self._node
+    def release_gen(self) -> OpGen[None]:
+        """Release the locks that the application no longer holds, and wait briefly for the cluster to confirm that."""
+        self.is_open = False
+        if not self._kept:
+            return
+        unused = [
+            acquisition
+            for acquisition in self._kept.copy()
+            if acquisition.drop(self) == 0 and root_of(acquisition.spec.node) is self._node
         ]
-        requests = [self._release_of(grant) for grant in grants]
-        for grant in grants:
-            grant._released()
-        outcomes: list[StepResult] = (yield Together(requests)) if requests else []
-        for grant, outcome in zip(grants, outcomes, strict=True):
-            if isinstance(outcome, Success):
-                self._holds.pop(grant, None)
+        if unused:
+            requests = [acquisition.release_request(GRACE_MS) for acquisition in unused]
+            for acquisition, request in zip(unused, requests, strict=True):
+                request.to = index_of(acquisition.spec.node)  # not the shard of the transaction's maps
+            for acquisition, result in zip(unused, (yield Together(requests)), strict=True):
+                if isinstance(result, Success):
+                    acquisition.confirm_release()
         self.abandon()
 
-    def _release_of(self, grant: Grant) -> Request:
-        body, deadline_ms = (
-            Locks.release.encode(grant._lock_name, grant._sequence),
-            self._node.clock() + GRACE_MS,
-        )
-        return Request(RequestKind.COMMAND, body, deadline_ms, view=grant._view, to=_index_of(grant._node))
-
     def abandon(self) -> None:
-        """Release them without waiting. Idempotent. Their pins make this safe at any moment."""
-        self._has_ended = True
-        for hold in list(self._holds.values()):
-            hold.abandon()
-        self._holds.clear()
+        """Release the locks in the background. This is safe at any time, because prepared branches pin their locks."""
+        self.is_open = False
+        for acquisition in self._kept.copy():
+            self._let_go(acquisition)
+
+    def _let_go(self, acquisition: Acquisition) -> None:
+        acquisition.drop(self)
+        acquisition.abandon()
+        self._kept.pop(acquisition, None)
 
 
-def _names_of(grant: Grant) -> list[bytes]:
-    return grant._lock._names
-
-
-def _permits_of(grant: Grant) -> int:
-    return grant._lock._terms.permits
-
-
-def _index_of(node: Node) -> int:
-    return node.index if isinstance(node, Shard) else 0
+def _may_share(held: Acquisition, wanted: Acquisition) -> bool:
+    """Return True if `wanted` can use an acquisition of the same lock: it is idle, shared, or in the caller's own block."""
+    if not held.holds or held.spec.permits == SHARED:
+        return True
+    may_nest = held.spec.permits == 1 and wanted.timeout != 0
+    return may_nest and all(hold.owner is wanted.owner for hold in held.holds)

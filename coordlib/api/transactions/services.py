@@ -1,13 +1,14 @@
-"""Call the services of other applications of the cluster, inside or outside of a transaction.
+"""
+The calling side of services, inside or outside a transaction.
 
 ::
 
-    inventory = cluster.service("inventory")        # hosted by another application, see `hosting`
-    with cluster.transaction() as tx:
-        inventory.reserve("sku-1", 1)               # takes part; all calls go to the same replica
+    inventory = cluster.service("inventory")  # hosted by another application, see `hosting`
+    with cluster.transaction():
+        inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
-Elsewhere: arguments and results (`signatures`), the protocol (`coordlib.txn.service`), and the transport of calls
-(`node.common.calls`).
+`signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.common.calls` transports
+the calls.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ from __future__ import annotations
 import inspect
 import itertools
 import os
-from collections.abc import Callable, Coroutine
+import zlib
+from collections.abc import Callable, Coroutine, Iterator
 from functools import lru_cache, partial
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.write_buffer import Enclosing, enclosing
+from coordlib.api.core.scope import Scope, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
@@ -32,7 +34,6 @@ from coordlib.errors import (
     FlavourError,
     Overloaded,
     ServiceUnreachable,
-    TransactionAborted,
     UsageError,
     VoteMissing,
 )
@@ -49,46 +50,54 @@ from coordlib.txn.service import (
     decode_error_report,
     decode_service_reply,
 )
-from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord
+from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "note_name", "service_for"]
+__all__ = [
+    "AsyncService",
+    "Service",
+    "check_service_name",
+    "new_execution",
+    "remember_service_name",
+    "service_for",
+]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
+SERVICES_MAX: Final = BRANCHES_MAX // 4
 TURN_SECONDS: Final = 0.002
 RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 0.2
 HOST_WAIT_SHARE: Final = 0.5
-"""The share of its time that a call waits for a host. At a reload, the old workers stop before the new ones have started."""
+"""The fraction of its remaining time that a call waits for a host to appear, for example while a web server reloads."""
 
 _NAMES: Final = "_coordlib_service_names"  # an attribute of hosted classes
 
 
 def check_service_name(name: str) -> str:
-    """Returns it as a plain str."""
+    """Return the name as a plain str, or raise `UsageError` if it is invalid."""
     if not isinstance(name, str) or not name or len(name) > 255:
-        raise UsageError(f"the name of a service is a str of 1 to 255 characters; got {name!r}")
+        raise UsageError(f"the name of a service must be a str of 1 to 255 characters; got {name!r}")
     return plain_name(name)
 
 
-def note_name(kind: type, name: str) -> None:
+def remember_service_name(kind: type, name: str) -> None:
     """Remember that a class is hosted under this name, for `service_for`."""
     setattr(kind, _NAMES, {*vars(kind).get(_NAMES, ()), name})
 
 
 def service_for(make: Callable[[str], Service | AsyncService], service: Any, name: str | None) -> Any:
-    """The result of `Cluster.service`. `make` returns the handle for a name."""
+    """Implement `Cluster.service`. `make` returns the untyped service object for a name."""
     if not isinstance(service, type):
         if name is not None:
-            raise UsageError(f"name= goes with the class of a service; got {service!r}")
+            raise UsageError(f"name= is only allowed together with the class of a service; got {service!r}")
         return make(service)
     if name is None:
         name, *others = sorted(vars(service).get(_NAMES, [service.__name__.lower()]))
         if others:
             raise UsageError(f"{service.__name__} is hosted as {name!r} and as {others[0]!r}: give name=")
-    return _TypedService(make(name), service)
+    return _TypedService(name, make(name), service)
 
 
 @lru_cache(maxsize=1024)
@@ -97,16 +106,30 @@ def _operation_of(name: str, function: Callable[..., Any], has_self: bool) -> Op
 
 
 def new_execution() -> int:
-    """A random number that tells one part of a transaction from all others, in whatever process they are named."""
+    """Return a random number that identifies one callee's part of a transaction, without asking the initiator."""
     return EXECUTION_MIN + (int.from_bytes(os.urandom(8)) >> 3)
 
 
+class _RoundRobin:
+    """The component that spreads this process's calls over the hosts of each service."""
+
+    def __init__(self, node: Node) -> None:
+        # Each process starts with a different host.
+        self._start = zlib.crc32(b"%d" % node.driver.view.session_id)
+        self._counters: dict[str, Iterator[int]] = {}
+
+    def next(self, service: str) -> int:
+        return next(self._counters.setdefault(service, itertools.count(self._start)))
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        pass
+
+
 class _ServiceBase:
-    """What `Service` and `AsyncService` share."""
+    """The logic that `Service` and `AsyncService` share."""
 
-    _within: Enclosing | None = None  # for handles of a transaction, see `Transaction.map`
-
-    def __init__(self, node: Node, name: str) -> None:
+    def __init__(self, node: Node, name: str, *, within: Scope | None = None) -> None:
+        self._within = within  # set by `Transaction.service`
         self._node = node
         self._name = check_service_name(name)
 
@@ -123,39 +146,38 @@ class _ServiceBase:
                 f"give the name of an operation, or a method like Inventory.reserve; got {method!r}"
             )
         operation, payload = method.name, method.encode_arguments(args, kwargs)
-        found = self._within or enclosing(self._node)
-        if found is None:
-            by = self._node.clock() + self._node.request_timeout_ms
+        scope = self._within or current_scope(self._node)
+        if scope is None:
+            deadline_ms = self._node.clock() + self._node.request_timeout_ms
             body = ServiceCall(
                 Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True
             ).encode()
-            answer = yield from self._on_some_replica_gen(partial(_call_alone_gen, body, by), by)
-        else:
-            found.buffer.check_open()
-            answer = yield from self._call_in_transaction_gen(
-                found.transaction._outermost, operation, payload
+            answer = yield from self._try_hosts_gen(
+                partial(_call_outside_transaction_gen, body, deadline_ms), deadline_ms
             )
+        else:
+            answer = yield from self._call_in_transaction_gen(scope, operation, payload)
         if answer.status == Status.RETURNED and type(answer.payload) is bytes:
             return method.decode_result(answer.payload)
         if answer.status == Status.RAISED:
-            gtid = b"" if found is None else found.transaction.gtid
+            gtid = b"" if scope is None else scope.work.gtid
             report = decode_error_report(answer)
             raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
-    def _on_some_replica_gen(
-        self, call_gen: Callable[[int], OpGen[ServiceReply]], by: int
+    def _try_hosts_gen(
+        self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int
     ) -> OpGen[ServiceReply]:
         """
         Try the hosts of the service one after the other, until one of them receives the call.
 
-        A replica that has died or stops is registered until its session ends.
+        More than one attempt may be needed, because a host that has died stays registered until its session expires.
         """
         now = self._node.clock()
-        give_up_ms = now + HOST_WAIT_SHARE * (by - now)
+        give_up_ms = now + HOST_WAIT_SHARE * (deadline_ms - now)
         for attempt in itertools.count():
             rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(self._name))
-            first = self._node.component(Coordinator).next_turn(self._name) % len(rows) if rows else 0
+            first = self._node.component(_RoundRobin).next(self._name) % len(rows) if rows else 0
             for _, session, *_ in (*rows[first:], *rows[:first]):
                 try:
                     return (yield from call_gen(session))
@@ -169,126 +191,119 @@ class _ServiceBase:
             "its services only after it has called cluster.host_services(), and a forked child must call that itself"
         )
 
-    def _call_in_transaction_gen(self, outer: Any, operation: str, payload: bytes) -> OpGen[ServiceReply]:
-        """Parallel calls of one service take turns, because they share its connections."""
-        call = object()
+    def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:
+        """Make a call in a transaction. Concurrent calls of one service take turns, because they share its connections."""
+        calls, this_call = scope.work.calls_in_progress, object()
         try:
-            while outer._calling.setdefault(self._name, call) is not call:
+            scope.buffer.check_open()
+            while calls.setdefault(self._name, this_call) is not this_call:
                 yield Pause(TURN_SECONDS)
-                outer._enclosing.buffer.check_open()
-            return (yield from self._call_participant_gen(outer, operation, payload))
+                scope.buffer.check_open()
+            yield from self._node.component(Coordinator).name_gen(scope)
+            return (yield from self._call_participant_gen(scope.work, operation, payload))
         finally:
-            if outer._calling.get(self._name) is call:
-                del outer._calling[self._name]
+            if calls.get(self._name) is this_call:
+                del calls[self._name]
 
-    def _call_participant_gen(self, outer: Any, operation: str, payload: bytes) -> OpGen[ServiceReply]:
-        record = yield from outer._name_gen()
-        participant = outer._services.get(self._name)
-        if participant is not None:
-            return (yield from self._ask_gen(record, participant, operation, payload))
-        if len(outer._services) >= BRANCHES_MAX // 4:
-            raise UsageError("a transaction calls 16 services at most")
-        check_all_can_prepare(record.participants)
-        with outer._naming:
-            number = (
-                new_execution()
-                if outer.is_remote
-                else outer._service_numbers.setdefault(self._name, len(outer._service_numbers))
-            )
-        first_call_gen = partial(self._first_call_gen, outer._services, record, number, operation, payload)
-        return (yield from self._on_some_replica_gen(first_call_gen, record.expires_ms))
+    def _call_participant_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
+        if (participant := work.services.get(self._name)) is not None:
+            return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+        if len(work.services) >= SERVICES_MAX:
+            raise UsageError(f"a transaction can call at most {SERVICES_MAX} services")
+        check_all_can_prepare(work.participants)
+        number = work.number_service(self._name) if isinstance(work, TransactionRecord) else new_execution()
+        first_call_gen = partial(self._first_call_gen, work, number, operation, payload)
+        return (yield from self._try_hosts_gen(first_call_gen, work.expires_ms))
 
     def _first_call_gen(
-        self,
-        services: dict[str, RemoteParticipant],
-        record: TransactionRecord,
-        number: int,
-        operation: str,
-        payload: bytes,
-        target: int,
+        self, work: Work, number: int, operation: str, payload: bytes, target: int
     ) -> OpGen[ServiceReply]:
-        """Let this replica take part in the transaction, unless the call is certainly not delivered."""
-        participant = services[self._name] = RemoteParticipant(
+        """Make the host `target` a participant and call it. Undo that if the call was definitely not delivered."""
+        participant = work.services[self._name] = RemoteParticipant(
             self._name,
             target,
-            record.gtid,
+            work.gtid,
             number,
-            record.deadline_ms,
-            is_first=not record.participants and number < EXECUTION_MIN,
+            work.deadline_ms,
+            is_first=not work.participants and number < EXECUTION_MIN,
         )
-        record.participants.append(participant)
+        work.participants.append(participant)
         try:
-            return (yield from self._ask_gen(record, participant, operation, payload))
+            return (yield from self._call_with_retries_gen(work, participant, operation, payload))
         except ServiceUnreachable:
-            record.participants.remove(participant)
-            del services[self._name]
+            work.participants.remove(participant)
+            del work.services[self._name]
             raise
 
-    def _ask_gen(
-        self, record: TransactionRecord, participant: RemoteParticipant, operation: str, payload: bytes
+    def _call_with_retries_gen(
+        self, work: Work, participant: RemoteParticipant, operation: str, payload: bytes
     ) -> OpGen[ServiceReply]:
-        step = participant.call(operation, payload, record.expires_ms)
+        """Call the participant, and repeat the call if its reply is lost. If that fails, the transaction cannot commit."""
+        step = participant.call(operation, payload, work.expires_ms)
         is_lost = False
         while True:
             try:
                 answer = decode_service_reply((yield step))
                 if answer.status != Status.BUSY:
                     break
-                is_lost = True  # it still runs there
+                is_lost = True  # the host is still running the first attempt
             except ServiceUnreachable as error:
                 if not is_lost:
                     raise
-                raise _doom(record, f"the answer to {self._name}.{operation} was lost") from error
+                raise work.abort_later(
+                    "doomed", f"the answer to {self._name}.{operation} was lost"
+                ) from error
             except (CallLost, CallTimeout, Overloaded) as error:
-                # Ask again. The service does not run it twice: the sequence number is the same.
+                # Send it again. The host recognizes the sequence number, so the operation does not run twice.
                 is_lost = is_lost or not isinstance(error, Overloaded)
-                if self._node.clock() + RETRY_SECONDS * 1000 >= record.expires_ms:
-                    raise _doom(record, f"{self._name}.{operation} did not answer in time") from error
+                if self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms:
+                    raise work.abort_later(
+                        "doomed", f"{self._name}.{operation} did not answer in time"
+                    ) from error
             except BaseException:
-                # The caller gives up (a cancelled task), and may go on. Whether the operation ran is not known.
-                record.doomed = record.doomed or f"the call of {self._name}.{operation} was given up"
+                # The caller was cancelled and may continue, but we do not know whether the operation ran.
+                work.doom(f"the call of {self._name}.{operation} was given up")
                 raise
             try:
                 yield Pause(RETRY_SECONDS)
             except BaseException:
-                record.doomed = record.doomed or f"the call of {self._name}.{operation} was given up"
+                work.doom(f"the call of {self._name}.{operation} was given up")
                 raise
-            step = participant.call_again(operation, payload, record.expires_ms)
+            step = participant.call_again(operation, payload, work.expires_ms)
         if answer.status == Status.UNSURE:
-            record.missing_vote = answer.payload
-            raise VoteMissing.of(answer.payload, record.gtid)
+            work.missing_vote = answer.payload
+            raise VoteMissing.of(answer.payload, work.gtid)
         if answer.status == Status.CONFLICT:
             raise participant.conflict(answer)
         return answer
 
 
-def _doom(record: TransactionRecord, why: str) -> TransactionAborted:
-    """The operation may have run or not. Either way the transaction does not commit, so the error is definite."""
-    record.doomed = why
-    return TransactionAborted(
-        f"the transaction was aborted (doomed): {why}", reason="doomed", gtid=record.gtid
-    )
-
-
-def _call_alone_gen(body: bytes, by: int, target: int) -> OpGen[ServiceReply]:
-    """Call a replica outside of a transaction."""
-    return decode_service_reply((yield Request(RequestKind.CALL, body, by, target=target)))
+def _call_outside_transaction_gen(body: bytes, deadline_ms: int, target: int) -> OpGen[ServiceReply]:
+    """Call the host `target` outside a transaction."""
+    return decode_service_reply((yield Request(RequestKind.CALL, body, deadline_ms, target=target)))
 
 
 class Service(_ServiceBase):
     """
-    A service of the cluster: its operations are this object's methods. Arguments and results are canonical values.
-    For objects of other classes, give `Cluster.service` the class, or give `call` the method.
+    A proxy for a service that is hosted somewhere in the cluster. Calling a method runs the operation of that name.
 
-    Within a transaction of the same handle, it takes part. The processes that host it are called in turn.
+    ```python
+    with cluster.transaction():
+        cluster.service("inventory").reserve("sku-1", 1)
+    ```
+
+    Inside a transaction of the same cluster object, the call joins that transaction. Calls are spread over the processes that
+    host the service. Arguments and results must be values that a map can store without a `value_type`. To use other classes,
+    pass the service's class to `Cluster.service`, or pass the method to `call`.
 
     A call raises:
         ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is declared
             with `coordlib.raises` arrives as its own class instead, unless the operation is called only by its name.
-        TransactionConflict: The operation met a conflict in this transaction. `transactional` runs it again.
-        ServiceUnreachable: No application hosts it, and none began to within half of the call's time. Nothing happened.
-        CallTimeout, CallLost: No answer came, so it may have happened. In a transaction this is a TransactionAborted.
-        ValueUnreadable: The operation has run, but its result does not fit the caller's annotation.
+        TransactionConflict: The operation had a conflict in this transaction, which `transactional` retries.
+        ServiceUnreachable: No process started hosting the service within half of the call's timeout. Nothing happened.
+        CallTimeout, CallLost: There was no reply, so the operation may or may not have run. Inside a transaction,
+            `TransactionAborted` is raised instead.
+        ValueUnreadable: The operation has run, but its result does not match the caller's annotation.
 
     .. versionadded:: 0.1
     """
@@ -312,10 +327,11 @@ class Service(_ServiceBase):
 
     def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """
-        Run an operation there, and return its result.
+        Run an operation of the service and return its result. The class docstring lists the errors.
 
         Args:
-            operation: Its name, or a method such as `Inventory.reserve`, `def` or `async def`. Its annotations then apply.
+            operation: The name of the operation, or a method such as `Inventory.reserve`, whose annotations and declared
+                exceptions then apply. The method may be a plain function or an `async def`.
         """
         return self._node.run(self._call_gen(operation, args, kwargs))
 
@@ -327,7 +343,7 @@ class Service(_ServiceBase):
 
 class AsyncService(_ServiceBase):
     """
-    `Service` for tasks.
+    A `Service` for asyncio, whose operations must be awaited.
 
     .. versionadded:: 0.1
     """
@@ -350,7 +366,7 @@ class AsyncService(_ServiceBase):
     ) -> T: ...
 
     async def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """See `Service.call`."""
+        """Run an operation of the service and return its result. See `Service.call`."""
         return await self._node.arun(self._call_gen(operation, args, kwargs))
 
     def __getattr__(self, operation: str) -> Callable[..., Any]:
@@ -360,9 +376,10 @@ class AsyncService(_ServiceBase):
 
 
 class _TypedService:
-    """A service that type checkers take for an object of its class. So it has only the methods that behave as they declare."""
+    """A proxy that type checkers treat as an instance of the service's class. It offers only that class's methods."""
 
-    def __init__(self, service: Service | AsyncService, kind: type) -> None:
+    def __init__(self, name: str, service: Service | AsyncService, kind: type) -> None:
+        self._name = plain_name(name)
         self._service = service
         self._kind = kind
 
@@ -371,13 +388,16 @@ class _TypedService:
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_") or not inspect.isroutine(method := getattr(self._kind, name)):
-            raise AttributeError(f"a service has only the public methods of its class, and {name!r} is none")
+            raise AttributeError(
+                f"a service has only the public methods of its class, and {name!r} is not one"
+            )
         is_async = inspect.iscoroutinefunction(method)
         if is_async != isinstance(self._service, AsyncService):
-            whole = f"{self._kind.__name__}.{name}"
+            qualified_name = f"{self._kind.__name__}.{name}"
             raise FlavourError(
-                f"{whole} is {'an `async def`' if is_async else 'a plain function'}, unlike the calls of this handle: write "
-                f"{'' if is_async else 'await '}cluster.service({self._service._name!r}).call({whole}, ...)"
+                f"{qualified_name} is {'an `async def`' if is_async else 'a plain function'}, unlike the calls of this "
+                f"cluster object: write {'' if is_async else 'await '}cluster.service({self._name!r})"
+                f".call({qualified_name}, ...)"
             )
         has_self = not isinstance(inspect.getattr_static(self._kind, name), staticmethod | classmethod)
         operation: Any = _operation_of(name, method, has_self)

@@ -1,8 +1,8 @@
 """
-The arguments and the result of a service's operation, converted by its annotations.
+Converting the arguments and the result of a service's operation according to its annotations.
 
-Wire: they travel as the values of a typed map are stored, see `value_types`. No name of a class travels. Each side uses its
-own annotations, so the caller may have another version of the class, or none.
+Values are sent in the form in which a typed map stores them (see `value_types`), without any class names. Each side uses its
+own annotations, so the caller may have a different version of a class, or none at all.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ Arguments = tuple[list[Any], dict[str, Any]]
 
 class Operation:
     """
-    A method of a service. Its annotations are read at the first call, when the classes that they name exist.
+    A method of a service. Its annotations are read at the first call, by which time the classes that they name exist.
 
     Args:
-        function: None: only its name is known.
+        function: The method, or None if the caller knows only its name.
     """
 
     def __init__(self, name: str, function: Any = None) -> None:
@@ -39,7 +39,7 @@ class Operation:
 
     @cached_property
     def _types(self) -> dict[str, Any]:
-        """By the name of the parameter, or "return"."""
+        """The annotations by parameter name. That of the result is under "return"."""
         try:
             return get_type_hints(self._method) if inspect.isroutine(self._method) else {}
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
@@ -55,7 +55,7 @@ class Operation:
     def _convert(
         self, convert: Callable[[str, Any, Any], Any], args: Sequence[Any], kwargs: dict[str, Any]
     ) -> Arguments:
-        """Call `convert` with the name, the type and the value of each argument. It stays positional, or keeps its keyword."""
+        """Replace each argument with `convert(name, annotation, value)`, keeping its position or keyword."""
         if not self._types:
             return list(args), kwargs
         try:
@@ -69,7 +69,7 @@ class Operation:
         def converted(name: str, value: Any) -> Any:
             return convert(f"argument {name}", self._types.get(name, Any), value)
 
-        # The last name of each list takes the rest: `*args`, or `**kwargs`.
+        # Any remaining arguments belong to the last parameter, which is `*args` or `**kwargs`.
         return (
             [
                 converted(positional[min(place, len(positional) - 1)], value)
@@ -82,21 +82,15 @@ class Operation:
         )
 
     def encode_arguments(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bytes:
-        """
-        Raises:
-            UsageError: They do not fit the parameters, or cannot be stored.
-        """
+        """Encode the arguments of a call. Raise `UsageError` if they do not match the parameters or cannot be encoded."""
 
-        def take_apart(name: str, kind: Any, value: Any) -> Any:
+        def to_plain_value(name: str, kind: Any, value: Any) -> Any:
             return decode_value(codec_for(kind, name).encode(value))
 
-        return encode_value(list(self._convert(take_apart, args, kwargs)), "(args, kwargs)")
+        return encode_value(list(self._convert(to_plain_value, args, kwargs)), "(args, kwargs)")
 
     def decode_arguments(self, payload: bytes) -> Arguments:
-        """
-        Raises:
-            UsageError: They do not fit the parameters.
-        """
+        """Decode the arguments of a call. Raise `UsageError` if they do not match the parameters."""
 
         def restore(name: str, kind: Any, stored: Any) -> Any:
             try:
@@ -112,17 +106,11 @@ class Operation:
         return self._convert(restore, *decoded)
 
     def encode_result(self, result: Any) -> bytes:
-        """
-        Raises:
-            UsageError: It does not fit the annotation, or cannot be stored.
-        """
+        """Encode a result. Raise `UsageError` if it does not match the annotation or cannot be encoded."""
         return codec_for(self._types.get("return", Any), "result").encode(result)
 
     def decode_result(self, data: bytes) -> Any:
-        """
-        Raises:
-            ValueUnreadable: It does not fit the annotation.
-        """
+        """Decode a result. Raise `ValueUnreadable` if it does not match the annotation."""
         try:
             return codec_for(self._types.get("return", Any)).decode(data)
         except (Unfit, UsageError) as error:

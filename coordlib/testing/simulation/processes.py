@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from asyncio import CancelledError
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -19,7 +19,6 @@ from hashlib import sha256
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Protocol
 
-from coordlib.api.locks.grants import GrantCallbacks
 from coordlib.errors import CoordError, NoQuorum
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
@@ -770,10 +769,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         self.supervisor = None  # the world starts the members
         self._learnt = Learnt({})
         self._submitted = deque()
-        self.kept_locks: OrderedDict[Any, Any] = OrderedDict()
-        callbacks = GrantCallbacks()
-        self.grant_ended = callbacks.ended
-        self._listeners: list[SessionListener] = [callbacks.session_changed]
+        self._listeners: list[SessionListener] = []
         self.operations: dict[RunningOperation, None] = {}
         self.request_timeout_ms = self.timing.request_timeout_ms
         self.drift_percent = self.timing.drift_percent

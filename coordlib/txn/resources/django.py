@@ -469,7 +469,7 @@ def _enlisted(alias: str) -> Any:
     if asyncio._get_running_loop() is None:  # in an event loop Django runs no statements
         for resource in list(_attached):
             if resource.alias == alias and (transaction := resource._current()) is not None:
-                return transaction._connection_to(resource, may_enlist=_may_enlist.get())
+                return transaction.connection_to(resource, may_enlist=_may_enlist.get())
     return None
 
 

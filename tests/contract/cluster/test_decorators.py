@@ -71,7 +71,7 @@ def test_a_hidden_coroutine_is_protected_or_refused(decorator: Any) -> None:
 
 
 def test_locked_refuses_wrong_arguments_at_once() -> None:
-    wrong: list[dict[str, Any]] = [{"name": ""}, {"name": 5}, {"name": "a", "ttl": 1, "keep": True}]
+    wrong: list[dict[str, Any]] = [{"name": ""}, {"name": 5}, {"name": "a", "ttl": -1}]
     for arguments in wrong:
         with pytest.raises(coordlib.UsageError):
             coordlib.local().locked(**arguments)

@@ -152,19 +152,9 @@ def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
         os.kill(child, signal.SIGKILL)
 
 
-def test_a_child_does_not_use_the_locks_that_its_parent_keeps_or_owns() -> None:
-    """Neither kind asks the node, so each must notice the fork by itself."""
+def test_a_child_does_not_enter_the_reentrant_lock_of_its_parent() -> None:
     with coordlib.local() as cluster, cluster.rlock("owned"):
-        kept = cluster.lock("kept", keep=True)
-        for _ in range(3):
-            with kept:
-                pass
-
-        def check() -> None:
-            refused(kept.acquire)
-            refused(cluster.rlock("owned").acquire)
-
-        in_child(check)
+        in_child(lambda: refused(cluster.rlock("owned").acquire))
 
 
 def test_a_child_that_ends_without_a_word_leaves_no_lock_behind(tmp_path: Path) -> None:

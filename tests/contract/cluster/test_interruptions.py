@@ -30,6 +30,7 @@ from coordlib.ops.pool import WorkerPool
 from coordlib.testing.ports import free_endpoints
 from coordlib.txn.resources.sqlite import SQLite
 from tests.clusters import SECRET, client_of
+from tests.contract.locks.test_lock_kinds import KINDS, Make
 from tests.contract.locks.test_locks import lose_session
 from tests.interruption import Signal, interrupted
 from tests.programs import until
@@ -243,72 +244,39 @@ def _is_launching(frame: FrameType) -> bool:
     )
 
 
-def test_an_interrupted_block_releases_its_lock(cluster: coordlib.Cluster) -> None:
-    """A signal handler raises KeyboardInterrupt at one point after the other, from `with` to the end of the block."""
+@pytest.mark.parametrize(
+    "make", [*KINDS.values(), lambda cluster: cluster.election("a")], ids=[*KINDS, "election"]
+)
+def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_lock(
+    cluster: coordlib.Cluster, make: Make
+) -> None:
+    """A signal handler raises KeyboardInterrupt at one point after the other, except at the very edges of the block."""
+    lock = make(cluster)
     for nth in count(1):
-        is_reached = _interrupt_block(cluster.lock("a"), nth)
-        with cluster.lock("a", timeout=5):
-            pass
+        is_reached = _interrupt_block(lock, nth)
+        assert lock.grant is None
+        for name in "a", "coordlib.election.a":
+            with cluster.lock(name, timeout=5):
+                pass
         if not is_reached:
             break
     assert nth > 50
 
 
-@pytest.mark.parametrize("uses_before", [0, 1, 2])
-def test_an_interrupted_block_leaves_a_kept_lock_to_others(
-    cluster: coordlib.Cluster, uses_before: int
-) -> None:
-    """While it gets its tokens, and while it borrows one. The next holder of the process really has the lock."""
-    for nth in count(1):
-        lock = cluster.lock(str(nth), timeout=5, keep=True)
-        for _ in range(uses_before):
-            with lock:
-                pass
-        if not _interrupt_block(lock, nth):
-            break
-        with lock as grant:
-            cluster.map("m").put("k", 1, guard=grant)
-        assert cluster.lock(str(nth)).acquire(timeout=5)
-    assert nth > 20
-
-
-def test_an_interrupted_long_block_releases_its_lock(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It waits for its release."""
-    monkeypatch.setattr("coordlib.api.locks.cache.BRIEF_MS", 0)
-    for nth in count(1):
-        if not _interrupt_block(cluster.lock(str(nth), keep=True), nth):
-            break
-        assert cluster.lock(str(nth)).acquire(timeout=5)
-    assert nth > 50
-
-
 def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.Cluster) -> None:
-    """As the inner block, and as the only one."""
     lock = cluster.rlock("a", timeout=5)
     for nth in count(1):
         with lock as grant:
-            _interrupt_block(lock, nth)
+            is_reached = _interrupt_block(lock, nth)
             grant.ensure_held()
-        is_reached = _interrupt_block(lock, nth)
         with cluster.lock("a", timeout=5):
             if not is_reached:
                 break
+    assert nth > 10
 
 
-def test_an_interrupted_block_of_an_election_leaves_no_leader(cluster: coordlib.Cluster) -> None:
-    election = cluster.election("a")
-    for nth in count(1):
-        is_reached = _interrupt_block(election, nth)
-        assert not election.is_leader and not election._announcements
-        with cluster.lock(election._lock.name, timeout=5):
-            if not is_reached:
-                break
-
-
-def _interrupt_block(lock: coordlib.Lock | coordlib.types.Election, nth: int) -> bool:
-    before, trace = sys.gettrace(), InterruptAt(nth, _is_locking)
+def _interrupt_block(lock: coordlib.Lock, nth: int) -> bool:
+    before, trace = sys.gettrace(), InterruptAt(nth, _is_acquiring_or_releasing)
     sys.settrace(trace)
     try:
         with lock:
@@ -317,23 +285,11 @@ def _interrupt_block(lock: coordlib.Lock | coordlib.types.Election, nth: int) ->
         pass
     finally:
         sys.settrace(before)
-    trace._last.clear()  # or the garbage collector ends this block during a later one
     return trace.reached
 
 
-def _is_locking(frame: FrameType) -> bool:
-    return frame.f_globals.get("__name__") in (
-        "coordlib.api.core.blocks",
-        "coordlib.api.recipes.elections",
-        "coordlib.api.locks.grants",
-        "coordlib.api.locks.cache",
-        "coordlib.api.locks.holds",
-        "coordlib.api.locks.kinds",
-        "coordlib.api.locks.lock",
-        "coordlib.api.cluster.cluster",
-        "coordlib.api.cluster.node",
-        "coordlib.ops.request",
-    )
+def _is_acquiring_or_releasing(frame: FrameType) -> bool:
+    return frame.f_code.co_qualname.startswith(("Acquisition.", "Hold.", "_Campaign.", "_submit", "_wait"))
 
 
 @pytest.mark.parametrize("name", WORKLOADS)

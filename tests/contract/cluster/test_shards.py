@@ -61,7 +61,6 @@ def test_the_shard_of_a_name_never_changes() -> None:
         lambda cluster, name: cluster.map(name, consistency="sequential").put("k", 1),
         lambda cluster, name: cluster.counter(name).add(1),
         lambda cluster, name: cluster.stream(name).append(("Paid", {})),
-        lambda cluster, name: cluster.lock(name, keep=True).acquire(),
         lambda cluster, name: cluster.multilock([name, f"{name}-2"]).acquire(),
         lambda cluster, name: cluster.locked(name)(int)(),
         lambda cluster, name: cluster.leader_only(name)(int)(),

@@ -15,7 +15,6 @@ from coordlib.testing import Simulation
 Wait = Callable[[Any, float | None], Any]
 WAITS: dict[str, Wait] = {
     "lock": lambda cluster, timeout: cluster.lock("a", timeout=1).acquire(timeout=timeout),
-    "kept": lambda cluster, timeout: cluster.lock("a", keep=True).acquire(timeout=timeout),
     "rlock": lambda cluster, timeout: cluster.rlock("a").acquire(timeout=timeout),
     "semaphore": lambda cluster, timeout: cluster.semaphore("a", 2).acquire(timeout=timeout),
     "election": lambda cluster, timeout: cluster.election("a").campaign(timeout=timeout),
@@ -70,7 +69,7 @@ def test_a_wait_outlives_an_outage_until_its_timeout(
         sim.run_until(lambda: application.is_done, seconds=100)
 
 
-@pytest.mark.parametrize("kind", ["lock", "kept", "rlock", "semaphore", "election", "barrier"])
+@pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "election", "barrier"])
 def test_a_waiter_outlives_its_session(kind: str) -> None:
     def holder(cluster: coordlib.Cluster) -> None:
         with cluster.lock("a"), cluster.election("a"):

@@ -1,19 +1,17 @@
-"""The kinds of locks, their control from outside, and kept locks. Tests that need time to pass are simulated."""
+"""The kinds of locks, and their control from outside. Tests that need time to pass are simulated."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
+import contextvars
 import threading
 import time
 from collections.abc import Callable
-from itertools import groupby
 from typing import Any
 
 import pytest
 
 import coordlib
-from coordlib.api.locks import cache as kept_locks
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, entries, node_of
@@ -23,7 +21,6 @@ from tests.programs import Background, until
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {
     "lock": lambda cluster, **options: cluster.lock("a", **options),
-    "kept": lambda cluster, **options: cluster.lock("a", keep=True, **options),
     "rlock": lambda cluster, **options: cluster.rlock("a", **options),
     "reader": lambda cluster, **options: cluster.rwlock("a", **options).read(),
     "semaphore": lambda cluster, **options: cluster.semaphore("a", 2, **options),
@@ -35,13 +32,6 @@ every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
 def served(cluster: coordlib.Cluster, what: str) -> int:
     """How many requests of a kind the leader has got."""
     return int(node_of(cluster).driver.stats()["counters"][what])
-
-
-def kept(cluster: coordlib.Cluster) -> coordlib.Lock:
-    """A lock that the process keeps now, with tokens left."""
-    lock = cluster.lock("a", keep=True)
-    with lock:
-        return lock
 
 
 def test_readers_share_and_do_not_overtake_a_writer(cluster: coordlib.Cluster) -> None:
@@ -57,24 +47,6 @@ def test_readers_share_and_do_not_overtake_a_writer(cluster: coordlib.Cluster) -
             (LOCAL_OWNER, "waiting", 0),
         ]
     assert writer.result()
-
-
-def test_no_writer_comes_between_an_upgrade_and_a_downgrade(cluster: coordlib.Cluster) -> None:
-    """An upgrade that times out leaves the reader as it was."""
-    lock = cluster.rwlock("a")
-    with lock.read() as reading:
-        with lock.read():
-            assert lock.upgrade(reading).acquire(timeout=0.01) is None
-        writer = Background(lock.write().acquire)
-        wait_for_waiters(lock.write(), 1)
-        with lock.upgrade(reading) as writing, lock.downgrade(writing) as again:
-            assert (writing.state, reading.state) == ("released", "held")
-            assert (writing.token, again.token) == (reading.token + 2, reading.token + 3)
-        with pytest.raises(coordlib.UsageError, match="only the writer"):
-            lock.downgrade(reading).acquire()
-    assert writer.result()
-    with pytest.raises(coordlib.LockLost):
-        lock.upgrade(reading).acquire()
 
 
 def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluster) -> None:
@@ -100,6 +72,40 @@ def test_a_task_owns_a_reentrant_lock_through_any_handle() -> None:
     run_simulated(main)
 
 
+@pytest.mark.threads_only("it is about Cluster")
+def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(
+    cluster: coordlib.Cluster,
+) -> None:
+    """A web framework runs each request in its own context, but on the threads of a pool or in one event loop."""
+    first_request, second_request = contextvars.copy_context(), contextvars.copy_context()
+    lock = cluster.rlock("a")
+    first_request.run(lock.__enter__)
+    assert second_request.run(lock.acquire, False) is None
+    with pytest.raises(coordlib.NotHolder):
+        second_request.run(lock.release)
+    Background(lambda: lock.__exit__(None, None, None)).result()
+    assert not lock.locked()
+
+    async def try_to_acquire() -> coordlib.Grant | None:
+        return lock.acquire(False)
+
+    async def hold() -> None:
+        with lock as grant, lock as again:
+            assert again is grant
+            assert await asyncio.create_task(try_to_acquire()) is None
+
+    asyncio.run(hold())
+
+
+@pytest.mark.threads_only("threading.Condition takes a plain lock")
+def test_a_condition_restores_the_blocks_of_every_reentrant_lock_object(cluster: coordlib.Cluster) -> None:
+    with cluster.rlock("a"):
+        with (condition := threading.Condition(cluster.rlock("a"))):  # type: ignore[arg-type]
+            condition.wait(0)
+        assert cluster.lock("a").locked()
+    assert not cluster.lock("a").locked()
+
+
 def test_a_lost_reentrant_lock_is_not_entered_again(cluster: coordlib.Cluster) -> None:
     lock = cluster.rlock("a")
     with pytest.raises(coordlib.LockLost), lock, lock:
@@ -120,9 +126,7 @@ def test_a_lost_reentrant_lock_is_not_entered_again(cluster: coordlib.Cluster) -
         lambda cluster: cluster.semaphore("a", 0),
         lambda cluster: cluster.semaphore("a", 2).release(0),
         lambda cluster: cluster.lock("a", delay=-1),
-        lambda cluster: cluster.lock("a", keep=True, ttl=5),
         lambda cluster: cluster.lock("a", on_lost=coordlib.cancel_task),
-        lambda cluster: cluster.rwlock("a").upgrade(None),
     ],
 )
 def test_wrong_arguments_are_refused_before_anything_is_sent(wrong: Make) -> None:
@@ -163,7 +167,7 @@ def test_lost_notices_only_cost_time(monkeypatch: pytest.MonkeyPatch) -> None:
         await lock.acquire()
         await lock.break_()  # this process relies on notices from now on
         with monkeypatch.context() as patch:
-            patch.setattr(RequestService, "_notify", lambda *_: None)
+            patch.setattr(RequestService, "_notify", lambda *_, **__: None)
             async with lock:
                 waiter = asyncio.create_task(cluster.lock("a").acquire(timeout=5))
                 await asyncio.sleep(0.1)
@@ -187,13 +191,14 @@ def test_a_holder_that_missed_a_forced_break_is_told_later(
     def main(cluster: coordlib.Cluster) -> None:
         grant = make(cluster).acquire()
         with monkeypatch.context() as patch:
-            patch.setattr(RequestService, "_notify", lambda *_: None)
+            patch.setattr(RequestService, "_notify", lambda *_, **__: None)
             cluster.lock("a").break_(force=True)
         time.sleep(grant.remaining())  # a keep-alive is due within this time
-        assert grant.lost and grant._is_broken
-        grant._view.notices.clear()
-        time.sleep(grant._view.ttl_ms / 1000)
-        assert not grant._view.notices
+        with pytest.raises(coordlib.LockLost, match="was broken"):
+            grant.ensure_held()
+        grant.session.notices.clear()
+        time.sleep(grant.session.ttl_ms / 1000)
+        assert not grant.session.notices
 
     run_simulated(main)
 
@@ -262,205 +267,10 @@ async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.Async
     assert task and not task.cancelling()
 
 
-# --- kept locks ---------------------------------------------------------------------------------------------
-
-
-def test_a_lock_is_kept_only_on_request(cluster: coordlib.Cluster) -> None:
-    """So a process that is killed after its last block leaves nothing behind."""
-    task = cluster.locked("a")(lambda: None)
-    for _ in range(5):
-        task()
-        with cluster.lock("a"):
-            pass
-        assert cluster.lock("a").contenders() == []
-
-
-def test_a_kept_lock_asks_nobody_and_comes_back_when_it_is_idle() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        tokens = []
-        for _ in range(1000):
-            with cluster.lock("a", keep=True) as grant:
-                tokens.append(grant.token)
-        assert tokens == list(range(1, 1001))
-        assert served(cluster, "commands") < 10
-        assert [each.state for each in cluster.lock("a").contenders()] == ["keeping"]
-        time.sleep(1.1)
-        assert not cluster.lock("a").contenders()
-
-    run_simulated(main)
-
-
-def test_an_idle_kept_lock_does_not_look_taken() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        with kept(cluster):
-            assert cluster.lock("a").acquire(False) is None
-        assert not kept(cluster).locked()
-        assert kept(cluster).info().token == 0
-        lock = kept(cluster)
-        lock.acquire()
-        lock.release(wait=True)
-        assert not cluster.lock("a").contenders()
-        kept(cluster)
-        assert cluster.lock("a").contenders()
-        assert cluster.lock("a").acquire(False)
-
-    run_simulated(main)
-
-
-LOOKS: dict[str, Make] = {
-    **{kind: lambda cluster, make=make: make(cluster).acquire(False) for kind, make in KINDS.items()},
-    "locked": lambda cluster: not cluster.lock("a").locked(),
-    "locked for readers": lambda cluster: not cluster.rwlock("a").read().locked(),
-}
-
-
-@pytest.mark.parametrize("uses", [1, 3])
-@pytest.mark.parametrize("finds_free", LOOKS.values(), ids=list(LOOKS))
-def test_another_process_finds_the_lock_free_after_a_block(
-    monkeypatch: pytest.MonkeyPatch, finds_free: Make, uses: int
-) -> None:
-    """The release is slow, so the other process surely asks first."""
-    send, has_left = kept_locks._CachedGrant._send_release, []
-
-    def send_late(cached: Any) -> None:
-        due = cached._node.clock() + 30
-        kept_locks._set_timer(cached._node, lambda now: due, lambda: send(cached))
-
-    def holder(cluster: coordlib.Cluster) -> None:
-        time.sleep(1)
-        for use in range(uses):
-            with cluster.lock("a", keep=True):
-                if use == uses - 1:
-                    monkeypatch.setattr(kept_locks._CachedGrant, "_send_release", send_late)
-        has_left.append(True)
-        time.sleep(5)
-
-    def other(cluster: coordlib.Cluster) -> None:
-        while not has_left:
-            time.sleep(0.005)
-        assert cluster.lock("a").contenders()
-        assert finds_free(cluster)
-
-    with Simulation(1, members=1) as sim:
-        sim.start("n1", holder)
-        application = sim.start("other", other)
-        sim.run_until(lambda: application.is_done, seconds=30)
-
-
-def test_a_long_use_keeps_nothing() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        with kept(cluster) as grant:
-            assert cluster.rlock("a").locked()
-            assert cluster.lock("a", keep=True).info().token == grant.token
-        with kept(cluster):
-            time.sleep(0.2)
-        assert not cluster.lock("a").contenders()
-
-    run_simulated(main)
-
-
-def test_a_kept_lock_is_not_lent_without_contact_to_the_cluster() -> None:
-    """Its new holder would get no `on_suspended`, and might have only a millisecond."""
-
-    def main(cluster: coordlib.Cluster) -> None:
-        lock = cluster.lock("a", keep=True, timeout=1)
-        for _ in range(300):
-            with lock:
-                pass
-        sim.crash("n1")
-        with pytest.raises(coordlib.CoordError):
-            while True:
-                with lock as grant:
-                    assert grant.state == "held"
-                time.sleep(0.2)
-
-    with Simulation(1, members=1) as sim:
-        application = sim.start("one", main)
-        sim.run_until(lambda: application.is_done, seconds=100)
-
-
-def test_a_kept_lock_is_lent_again_only_after_its_guarded_writes() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        lock, data = kept(cluster), cluster.map("m")
-        with lock as first:
-            data.put("k", 1, guard=first)
-        with lock as second:
-            assert second.token == first.token + 1
-            with pytest.raises(coordlib.LockLost):
-                data.put("k", 2, guard=first)
-        assert data["k"] == 1
-
-    run_simulated(main)
-
-
-def test_waiters_for_a_kept_lock_time_out_are_cancelled_and_outlive_its_holder() -> None:
-    async def main(cluster: coordlib.AsyncCluster) -> None:
-        lock, began = cluster.lock("a", keep=True), time.monotonic()
-        await lock.acquire()
-        assert await lock.acquire(timeout=0.05) is None
-        asyncio.get_running_loop().call_later(0.05, lock.cancel)
-        assert await lock.acquire() is None
-        grant, _ = await asyncio.gather(lock.acquire(), lock.break_())
-        assert grant and time.monotonic() - began < 0.4
-
-    run_simulated(main)
-
-
-def test_processes_in_a_tight_loop_take_short_turns() -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        lock = cluster.lock("a", keep=True)
-        with lock:
-            time.sleep(2)  # until the other one waits
-        for _ in range(100):
-            with lock:
-                holders.append(cluster)
-
-    holders: list[coordlib.Cluster] = []
-    with Simulation(1, members=1) as sim:
-        applications = [sim.start(name, main) for name in ("one", "two")]
-        sim.run_until(lambda: all(each.is_done for each in applications), seconds=30)
-    turns = [len(list(turn)) for _, turn in groupby(holders[:150])]
-    assert max(turns[1:]) == 16  # during the first one, the other process still waits for its release
-
-
-def test_closing_ends_the_wait_for_a_kept_lock(cluster: coordlib.Cluster) -> None:
-    lock = kept(cluster)
-    lock.acquire()
-    waiter = Background(lock.acquire)
-    cluster.close()
-    with pytest.raises(coordlib.ClusterClosed):
-        waiter.result()
-
-
-def test_a_process_keeps_a_limited_number_of_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    def main(cluster: coordlib.Cluster) -> None:
-        kept(cluster)
-        with cluster.lock("b", keep=True):
-            assert not cluster.lock("a").contenders()
-
-    monkeypatch.setattr(kept_locks, "QUEUES_MAX", 1)
-    run_simulated(main)
-
-
-def test_threads_and_recalls_race_for_a_kept_lock(cluster: coordlib.Cluster) -> None:
-    """Each holder notes its token twice: the notes are in order only if holders do not overlap."""
-    notes: list[int] = []
-
-    def work(keep: bool) -> None:
-        for _ in range(500 if keep else 20):
-            with cluster.lock("a", keep=keep) as grant:
-                notes.append(grant.token)
-                grant.ensure_held()
-                notes.append(grant.token)
-
-    interval = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    try:
-        for thread in [Background(lambda keep=keep: work(keep)) for keep in (True, True, True, False)]:
-            thread.result()
-    finally:
-        sys.setswitchinterval(interval)
-    assert notes[::2] == notes[1::2] == sorted(set(notes))
+def test_a_block_leaves_nothing_in_the_cluster(cluster: coordlib.Cluster) -> None:
+    """So a process that is killed after its last block does not delay other processes."""
+    cluster.locked("a")(lambda: None)()
+    assert cluster.lock("a").contenders() == []
 
 
 @pytest.mark.sends_nothing

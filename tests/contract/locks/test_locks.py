@@ -14,11 +14,9 @@ import pytest
 
 import coordlib
 from coordlib import GrantState
-from coordlib.api.locks.grants import _Limit
-from coordlib.api.locks.lock import _LockBase
 from coordlib.machine.sessions import Sessions
 from coordlib.node.common.driver import BaseDriver, monotonic_ms
-from coordlib.ops.request import Request, SessionState, SessionView
+from coordlib.ops.request import Request
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, client_of, member_of, node_of
 from tests.programs import Background, until
@@ -253,7 +251,7 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     with pytest.raises(coordlib.LockLost):
         lock.release()
     with pytest.raises(coordlib.LockLost):
-        cluster.map("m").put("k", 1, guard=coordlib.Grant(lock, grant._view, 1, 0))
+        cluster.map("m").put("k", 1, guard=SimpleNamespace(fence=lambda: grant.fence()._replace(token=0)))
 
 
 def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
@@ -501,47 +499,6 @@ def test_a_caller_that_hangs_before_it_takes_its_grant_loses_it(
         next(hanging)
 
 
-@pytest.mark.parametrize("start", range(94, 103))
-@pytest.mark.parametrize("moment", range(5))
-def test_a_grant_is_extended_or_released_but_not_both(start: int, moment: int) -> None:
-    """The node thread looks at the grant at any moment of `extend`."""
-    now, readings, releases = start - 100, 0, 0
-
-    def clock() -> int:
-        nonlocal now, readings, releases
-        if readings == moment:
-            releases += limit.hold_until(now) <= now
-        readings += 1
-        now += 1
-        return now
-
-    node: Any = SimpleNamespace(clock=clock, shard_count=1)
-    view = SessionView(1000)
-    view.state, view.valid_until_ms = SessionState.CONNECTED, 1000
-    limit = _Limit(100)
-    grant = coordlib.Grant(_LockBase(node, "a"), view, 1, 1)
-    readings = -1  # not yet
-    limit.begin(grant)
-    now = start
-    with contextlib.suppress(coordlib.LockLost):
-        grant.extend()
-        assert not releases
-    readings = 9
-    assert grant.lost or not releases
-
-
 def test_only_a_lock_with_a_ttl_can_be_extended(cluster: coordlib.Cluster) -> None:
     with cluster.lock("a") as grant, pytest.raises(coordlib.UsageError, match="no ttl"):
         grant.extend()
-
-
-@pytest.mark.threads_only("it is about `__exit__`")
-def test_dropping_the_exit_method_does_not_release_the_lock(cluster: coordlib.Cluster) -> None:
-    """`ExitStack.pop_all()` does this since Python 3.15, and elections use it."""
-    lock = cluster.lock("x")
-    leave = lock.__exit__
-    grant = lock.__enter__()
-    del leave
-    grant.ensure_held()
-    lock.__exit__(None, None, None)
-    assert not lock.locked()

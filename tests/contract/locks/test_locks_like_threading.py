@@ -46,7 +46,6 @@ def condition(cluster: coordlib.Cluster, name: str, lock: Any = None) -> object:
 # The suite, the name of its factory, and ours.
 KINDS: dict[str, tuple[str, str, Callable[..., object]]] = {
     "lock": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name)),
-    "kept": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name, keep=True)),
     "multilock": ("LockTests", "locktype", lambda cluster, name: cluster.multilock([name, name + "+"])),
     "rlock": ("RLockTests", "locktype", lambda cluster, name: cluster.rlock(name)),
     "semaphore": (

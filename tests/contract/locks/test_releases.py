@@ -96,10 +96,8 @@ async def test_a_task_releases_what_a_task_of_its_own_has_acquired(cluster: coor
 
 @pytest.mark.threads_only("the next test is for tasks")
 def test_the_block_of_a_generator_ends_its_own_acquisition(cluster: coordlib.Cluster) -> None:
-    permits = cluster.semaphore("a", 2)
-
     def stream() -> Generator[coordlib.Grant]:
-        with permits as grant:
+        with cluster.semaphore("a", 2) as grant:
             yield grant
 
     streams = [stream(), stream()]
@@ -109,13 +107,24 @@ def test_the_block_of_a_generator_ends_its_own_acquisition(cluster: coordlib.Clu
     streams[1].close()
 
 
+@pytest.mark.threads_only("a pool of threads enters and leaves the blocks")
+def test_blocks_of_a_shared_semaphore_can_be_left_on_other_threads(cluster: coordlib.Cluster) -> None:
+    """FastAPI does this with a plain `def` dependency. Each exit frees exactly one permit."""
+    permits = cluster.semaphore("a", 2)
+    for _ in range(2):
+        Background(permits.__enter__).result()
+    for expected in (1, 0):
+        Background(lambda: permits.__exit__(None, None, None)).result()
+        assert len(permits.contenders()) == expected
+    with pytest.raises(coordlib.UsageError, match="no `with` block"):
+        permits.__exit__(None, None, None)
+
+
 async def test_the_block_of_an_async_generator_ends_its_own_acquisition(
     cluster: coordlib.AsyncCluster,
 ) -> None:
-    permits = cluster.semaphore("a", 2)
-
     async def stream() -> AsyncGenerator[coordlib.Grant]:
-        async with permits as grant:
+        async with cluster.semaphore("a", 2) as grant:
             yield grant
 
     streams = [stream(), stream()]

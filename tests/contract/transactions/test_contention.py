@@ -23,7 +23,8 @@ def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
     subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
     name = turns._lock_of(subject).decode()
     lock = cluster.lock(name)
-    lock._node = stock._node  # it is on the shard of the map
+    lock._spec = lock._spec._replace(node=stock._node)  # it is on the shard of the map
+    lock._node = stock._node
     return lock
 
 
@@ -42,7 +43,7 @@ def test_no_call_on_a_hot_key_fails(cluster: coordlib.Cluster) -> None:
 
 def test_the_timeout_covers_all_runs(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each run takes 100 s. Then the last conflict is raised."""
-    stock, clock, runs = cluster.map("stock"), cluster._coordinator.clock, list[int]()
+    stock, clock, runs = cluster.map("stock"), cluster._coordinator.agent.clock, list[int]()
     stock["a"] = 0
     monkeypatch.setattr(cluster._node, "clock", lambda: clock() + 100_000 * len(runs))
 

@@ -166,7 +166,7 @@ def test_a_header_is_refused_if_it_was_changed_or_is_of_another_cluster(cluster:
 def test_an_expired_header_is_refused_with_a_vote(cluster: coordlib.Cluster) -> None:
     with pytest.raises(TransactionAborted), cluster.transaction(timeout=LONG) as tx:
         cluster.export_transaction("first")
-        tx._require_active().deadline_ms = 1  # as if the request had been on its way for long
+        tx._scope.work.deadline_ms = 1  # as if the request had been on its way for long
         exported = cluster.export_transaction("call")
         with pytest.raises(TransactionAborted, match="expired") as caught:
             cluster.join_transaction(exported.header, "call")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,6 @@ from tests.programs import service_of, until
 Make = Callable[[coordlib.Cluster], Any]
 KINDS: dict[str, Make] = {
     "lock": lambda cluster: cluster.lock("a"),
-    "kept": lambda cluster: cluster.lock("a", keep=True),
     "rlock": lambda cluster: cluster.rlock("a"),
     "reader": lambda cluster: cluster.rwlock("a").read(),
     "semaphore": lambda cluster: cluster.semaphore("a", 1),
@@ -99,39 +99,40 @@ def test_a_release_inside_waits_for_the_end_and_a_lock_may_outlive_it(
     assert is_free(cluster)
 
 
-def test_a_transaction_gets_locks_that_overlap_with_its_own(cluster: coordlib.Cluster) -> None:
-    """A nested block, a writer after a reader, and a multilock of which it has a part."""
-    shared, last = cluster.rwlock("a"), cluster.multilock(["b", "c"])
+def test_a_transaction_can_nest_blocks_of_one_lock(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction(timeout=60), cluster.rwlock("a").write() as outer, cluster.lock("a") as inner:
+        assert inner is outer
+        assert cluster.lock("a").acquire(False) is None
+    assert is_free(cluster)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), list(itertools.permutations(["lock", "reader", "multilock"], 2))
+)
+def test_a_transaction_cannot_take_a_lock_again_in_another_way(
+    cluster: coordlib.Cluster, first: str, second: str
+) -> None:
+    """It would wait for itself."""
     with cluster.transaction(timeout=60):
-        with shared.read():
+        with KINDS[first](cluster):
             pass
-        with shared.write(), cluster.lock("a"):
-            assert cluster.lock("a").acquire(False) is None
-            assert outside(shared.read().locked)
-        with cluster.multilock(["a", "b"]):
-            pass
-        assert last.acquire()
-    assert [is_free(cluster, name) for name in "bc"] == [False, False]
-    last.release()
-    until(lambda: all(is_free(cluster, name) for name in "abc"))
+        with pytest.raises(coordlib.UsageError, match="already holds"):
+            KINDS[second](cluster).acquire()
+    assert is_free(cluster)
 
 
-def test_a_multilock_is_lost_with_a_name_that_its_transaction_had_before(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(LockLost), cluster.transaction(timeout=60):
-        with cluster.lock("a"):
-            pass
-        with cluster.multilock(["a", "b"]) as grant:
-            cluster.lock("a").break_()
-            assert grant.lost
+def test_a_second_run_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> None:
+    """The lock that was taken in advance for it does not count as an overlap."""
+    modes = [cluster.rwlock("a").read(), cluster.rwlock("a").write()]
 
+    @cluster.transactional(timeout=60)
+    def work() -> None:
+        with modes.pop(0):
+            if modes:
+                raise TransactionConflict("run it again")
 
-def test_a_downgrade_lets_no_reader_in_before_the_commit(cluster: coordlib.Cluster) -> None:
-    shared = cluster.rwlock("a")
-    with shared.write() as grant, ExitStack() as after:
-        with cluster.transaction(timeout=60):
-            after.enter_context(shared.downgrade(grant))
-            assert outside(shared.read().locked)
-        assert not shared.read().locked()
+    work()
+    assert is_free(cluster)
 
 
 async def test_tasks_of_one_transaction_exclude_each_other(cluster: coordlib.AsyncCluster) -> None:
@@ -207,14 +208,14 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_grace")
-@pytest.mark.parametrize("way", ["around", "kept", "acquired", "inside"])
+@pytest.mark.parametrize("way", ["around", "acquired", "inside"])
 def test_a_lock_passes_on_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
     """The block ends before that if a database cannot be reached."""
     first = cluster.resource(Store("first"))
-    slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a", keep=way == "kept")
+    slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a")
     try:
         with ExitStack() as around:
-            if way in ("around", "kept"):
+            if way == "around":
                 around.enter_context(lock)
             elif way != "inside":
                 lock.acquire()

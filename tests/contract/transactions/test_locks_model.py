@@ -113,13 +113,14 @@ class Model:
             with suppress(CoordError):
                 await cluster.lock(call.names[0]).break_(timeout=0.05)
 
-    async def take(self, cluster: coordlib.AsyncCluster, stack: AsyncExitStack, name: str) -> None:
-        """Hold a lock of some kind until the stack ends."""
+    async def take(
+        self, cluster: coordlib.AsyncCluster, stack: AsyncExitStack, name: str
+    ) -> coordlib.AsyncLock:
+        """Hold a lock of some kind until the stack ends, and return it."""
         timeout = self.chance.choice([None, None, None, 0.1, 0])
-        lock = self.chance.choice(
+        lock: coordlib.AsyncLock = self.chance.choice(
             [
                 cluster.lock(name, timeout=timeout),
-                cluster.lock(name, timeout=timeout, keep=True),
                 cluster.lock(name, timeout=timeout, ttl=0.2),
                 cluster.rlock(name, timeout=timeout),
                 cluster.semaphore(name, 1, timeout=timeout),
@@ -132,6 +133,7 @@ class Model:
         self.expect(not rivals, f"{grant} is held beside {rivals}")
         self.inside.append((name, grant))
         stack.callback(self.inside.remove, (name, grant))
+        return lock
 
     async def release_again(self, lock: coordlib.AsyncLock) -> None:
         with suppress(NotHolder):
@@ -147,13 +149,13 @@ class Model:
             for name in call.names:
                 async with AsyncExitStack() as stack:
                     if name not in around:
-                        await self.take(cluster, stack, name)
+                        lock = await self.take(cluster, stack, name)
                     writes, row = await tx.enlist(self.database), self.database.rows[name]
                     await self.pause()
                     writes[name] = (*row, call.number)
                 if name not in around and self.maybe(0.3):
                     with suppress(Refused), tx.savepoint():
-                        async with cluster.lock(name, timeout=0):  # it has this lock already
+                        async with lock:  # it has this lock already
                             await journal.put(-call.number, "undone")
                             raise Refused
             if call.has_map:

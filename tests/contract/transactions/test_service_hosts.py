@@ -71,7 +71,7 @@ def test_an_error_of_the_hosts_handle_is_not_the_callers(
     with pytest.raises(coordlib.CallLost):
         caller.service("who").name()
     with pytest.raises(TransactionAborted), caller.transaction(timeout=60) as tx:
-        records.append(tx._record)
+        records.append(tx._scope.work)
         caller.service("who").name()
 
 

@@ -117,7 +117,7 @@ def test_a_service_takes_part_in_its_caller_s_transaction(cluster: coordlib.Clus
         stock["sold"] = 12
     assert caught.value.reason == "vote-no"
     assert (shelf.pieces, shelf.reserved, orders.rows, stock["sold"]) == (2, 0, ["order"], 3)
-    counters = cluster._coordinator.counters
+    counters = cluster._coordinator.context.counters
     assert (counters["two_phase"], counters["log_entries"]) == (1, 1)
 
 
@@ -132,7 +132,7 @@ def test_a_service_that_only_reads_ends_with_its_vote(cluster: coordlib.Cluster,
         service.add(1, b=2)
         service.take(1)
         tx.enlist(orders).append("order")
-    assert (shelf.pieces, len(orders.rows), cluster._coordinator.counters["two_phase"]) == (4, 2, 2)
+    assert (shelf.pieces, len(orders.rows), cluster._coordinator.context.counters["two_phase"]) == (4, 2, 2)
 
 
 def test_a_service_alone_commits_in_one_phase(cluster: coordlib.Cluster, shelf: Shelf) -> None:
@@ -147,7 +147,7 @@ def test_a_service_alone_commits_in_one_phase(cluster: coordlib.Cluster, shelf: 
     host = cluster._node.component(Host)
     assert host.service_branches.live == {}
     assert (shelf.pieces, shelf.reserved) == (4, 0)
-    assert "log_entries" not in cluster._coordinator.counters
+    assert "log_entries" not in cluster._coordinator.context.counters
 
 
 def test_a_failed_operation_dooms_the_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:

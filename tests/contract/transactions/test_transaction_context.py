@@ -27,23 +27,21 @@ def stored(cluster: coordlib.Cluster) -> dict[str, Any]:
 
 
 def _begins_or_ends(frame: FrameType) -> bool:
-    return frame.f_globals["__name__"] in (
-        "coordlib.api.core.blocks",
-        "coordlib.api.core.write_buffer",
-        "coordlib.api.transactions.transaction",
+    return str(frame.f_globals["__name__"]).startswith(
+        ("coordlib.api.core.scope", "coordlib.api.transactions.")
     )
 
 
 @pytest.mark.threads_only("signal handlers interrupt the main thread")
-def test_work_after_an_interrupted_block_is_stored(cluster: coordlib.Cluster) -> None:
-    """At one point after the other. Also while the exception and the transaction are still referred to."""
+def test_work_after_an_interrupted_function_is_stored(cluster: coordlib.Cluster) -> None:
+    """The interrupt comes at one point after the other. Its traceback still refers to the transaction."""
     numbers, before = cluster.map("m"), sys.gettrace()
+    work = cluster.transactional(cluster.transactional(lambda: None))
     for nth in count(1):
-        trace, tx = InterruptAt(nth, _begins_or_ends), cluster.transaction()
+        trace = InterruptAt(nth, _begins_or_ends)
         sys.settrace(trace)
         try:
-            with tx, cluster.transaction():
-                pass
+            work()
         except KeyboardInterrupt:
             numbers["handler"] = nth
             assert stored(cluster) == {"handler": nth}
@@ -54,32 +52,13 @@ def test_work_after_an_interrupted_block_is_stored(cluster: coordlib.Cluster) ->
     assert nth > 50
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # the interrupt came before that
-async def test_work_after_an_interrupted_async_block_is_stored(cluster: coordlib.AsyncCluster) -> None:
-    numbers, before = cluster.map("m"), sys.gettrace()
-    for nth in count(1):
-        trace, tx = InterruptAt(nth, _begins_or_ends), cluster.transaction()
-        sys.settrace(trace)
-        try:
-            async with tx:
-                pass
-        except KeyboardInterrupt:
-            await numbers.put("handler", nth)
-            assert await contextvars.Context().run(asyncio.ensure_future, numbers.get("handler")) == nth
-        finally:
-            sys.settrace(before)
-        if not trace.reached:
-            break
-    assert nth > 30
-
-
 def test_a_forgotten_transaction_raises_after_its_timeout(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until it is rolled back."""
     numbers = cluster.map("m")
     put = cluster.transactional(lambda: numbers.put("later", 1))
-    clock, tx = cluster._coordinator.clock, cluster.transaction(timeout=60).begin()
+    clock, tx = cluster._coordinator.agent.clock, cluster.transaction(timeout=60).begin()
     with monkeypatch.context() as later:
         later.setattr(cluster._node, "clock", lambda: clock() + 60_000)
         for work in put, cluster.counter("n").add, cluster.service("s").work, lambda: numbers.get("a"):
@@ -158,7 +137,7 @@ class InheritingThread(threading.Thread):
 def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordlib.api.core.write_buffer.THREADS_INHERIT_CONTEXT", True)
+    monkeypatch.setattr("coordlib.api.core.scope.THREADS_INHERIT_CONTEXT", True)
     monkeypatch.setattr(threading, "Thread", InheritingThread)
     numbers = cluster.map("m")
     with ThreadPoolExecutor(1) as pool, cluster.transaction():

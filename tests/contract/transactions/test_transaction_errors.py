@@ -19,7 +19,7 @@ def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -
     with pytest.raises(UsageError, match=r"is no resource: give one of coordlib\.txn\.resources"):
         cluster.resource(wrong)
     with cluster.transaction() as tx:
-        with pytest.raises(UsageError, match=r"takes what was given to cluster\.resource.*goes into `using`"):
+        with pytest.raises(UsageError, match=r"given to cluster\.resource.*connection as `using`"):
             tx.enlist(wrong)
         cluster.map("stock")["sku-1"] = 1
     assert cluster.map("stock")["sku-1"] == 1
@@ -38,7 +38,7 @@ def test_using_an_ended_transaction_names_its_outcome(cluster: coordlib.Cluster)
 def test_outcome_explains_a_gtid_given_as_digits(cluster: coordlib.Cluster) -> None:
     """Log messages show 32 digits, and `outcome` needs bytes."""
     text: Any = "00" * 16
-    with pytest.raises(UsageError, match=rf"got '{text}'.*{re.escape('bytes.fromhex(...)')}"):
+    with pytest.raises(UsageError, match=rf"got '{text}'.*{re.escape('bytes.fromhex()')}"):
         cluster.outcome(text)
 
 

@@ -15,6 +15,7 @@ import pytest
 
 import coordlib
 from coordlib import fork
+from coordlib.api.transactions.initiator import TransactionInitiator
 from coordlib.errors import (
     ClusterClosed,
     FlavourError,
@@ -50,14 +51,13 @@ async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordli
     async with cluster.transaction() as tx:
         for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
             rows.append("row")
-        assert tx._record is not None
         names = {
             getattr(member.branch, "gtid", b"")
-            for member in tx._record.participants
+            for member in tx._scope.work.participants
             if hasattr(member, "branch")
         }
         assert names == {tx.gtid}
-    assert cluster._coordinator.stats()["live"] == 0
+    assert cluster._coordinator.agent.stats()["live"] == 0
 
 
 async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
@@ -130,23 +130,20 @@ async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T],
 
 @pytest.mark.threads_only("it is about Cluster")
 def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> None:
-    """Its code would silently be outside of the transaction."""
-    stock = cluster.map("stock")
+    """Its code ran outside of the transaction, so the end of the block raises, and rolls back what was enlisted."""
+    stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
 
-    def buy(tx: object) -> None:
+    def buy(tx: coordlib.Transaction) -> None:
+        tx.enlist(orders).append("row")
         stock["a"] = 1
+
+    def fail(tx: coordlib.Transaction) -> None:
         raise ValueError("sold out")
 
-    with pytest.raises(UsageError, match="async def"):
-        asyncio.run(request(dependency(cluster), buy))
-    assert "a" not in stock
-
-    # Other such blocks are noticed at their end.
-    tx = cluster.transaction()
-    contextvars.copy_context().run(tx.__enter__)
-    stock["a"] = 1
-    with pytest.raises(UsageError, match="another thread or task"):
-        tx.__exit__(None, None, None)
+    for endpoint in buy, fail:
+        with pytest.raises(UsageError, match="async def"):
+            asyncio.run(request(dependency(cluster), endpoint))
+    assert (orders.log, orders.rows) == (["rollback"], [])
 
     # These are no such blocks.
     def in_one_function() -> None:
@@ -238,8 +235,7 @@ def test_enlisting_twice_returns_the_same_connection(
         own = StoreBranch(billing, tx.gtid, b"own")
         assert tx.enlist(own) is tx.enlist(own) is own
         first.append("row")
-        assert tx._record is not None
-        assert len(tx._record.participants) == 3
+        assert len(tx._scope.work.participants) == 3
         with pytest.raises(UsageError, match="takes part already"):
             tx.enlist(orders, using=[])
         with pytest.raises(UsageError, match="without using"):
@@ -304,7 +300,7 @@ def test_commit_is_refused_inside_a_block(cluster: coordlib.Cluster) -> None:
 
 
 def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
-    """Also in another context than they began in, as in generators. Later code is in none of them."""
+    """Later code is in none of them."""
     stock = cluster.map("stock")
     first = cluster.transaction().begin()
     stock["a"] = 1
@@ -318,15 +314,7 @@ def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
     with cluster.transaction():
         stock["d"] = 4
 
-    def block() -> Iterator[None]:
-        with cluster.transaction():
-            stock["e"] = 5
-            yield
-
-    generator = block()
-    contextvars.copy_context().run(next, generator)
-    assert list(generator) == []
-    assert stock.snapshot() == {"a": 1, "d": 4, "e": 5}
+    assert stock.snapshot() == {"a": 1, "d": 4}
 
 
 async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coordlib.AsyncCluster) -> None:
@@ -389,10 +377,8 @@ def test_a_forked_child_cannot_end_its_parent_s_transaction(
             else:
                 tx.__exit__(ValueError, error, None)
         assert (orders.log, heard) == ([], [])
-        with monkeypatch.context() as patched:
-            patched.setattr(tx, "_hooks", {})
-            tx.__exit__(ValueError, ValueError("of the parent"), None)
-        assert orders.log.pop() == "rollback"
+        tx.__exit__(GeneratorExit, GeneratorExit(), None)  # the parent's copy is still intact
+        assert (orders.log.pop(), heard.pop()) == ("rollback", "called")
 
 
 def test_a_conflict_in_an_inner_block_dooms_the_outer_one(cluster: coordlib.Cluster) -> None:
@@ -630,7 +616,7 @@ def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException])
     orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
     local = cluster.resource(OnePhaseStore("local"))
     target = local if at == "one-phase" else orders
-    coordinator = cluster._coordinator
+    coordinator = cluster._coordinator.agent
     target.at, target.problem = at, kind("now")  # type: ignore[assignment]
     error: BaseException | None = None
     try:
@@ -695,14 +681,14 @@ def test_an_interrupt_before_the_commit_begins_rolls_back(
     def interrupt(self: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(coordlib.Transaction, "_commit_gen", interrupt)
+    monkeypatch.setattr(TransactionInitiator, "_commit_gen", interrupt)
     with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
         tx.on_abort(lambda: heard.append("aborted"))
         for store in stores:
             tx.enlist(store).append("row")
     assert [store.log for store in stores] == [["rollback"], ["rollback"]]
     assert heard == ["aborted"]
-    assert cluster._coordinator.stats()["live"] == 0
+    assert cluster._coordinator.agent.stats()["live"] == 0
 
 
 @pytest.mark.threads_only("Ctrl-C ends an event loop")

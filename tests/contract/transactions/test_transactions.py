@@ -258,7 +258,7 @@ def test_a_doomed_or_late_transaction_is_aborted(cluster: coordlib.Cluster, monk
     with pytest.raises(TransactionAborted) as caught, cluster.transaction(timeout=60) as tx:
         stock["a"] = 1
         assert 0 < tx.remaining() <= 60
-        record = tx._record
+        record = tx._scope.work
         assert record is not None
         record.expires_ms = 0
     assert caught.value.reason == "deadline"
@@ -478,7 +478,7 @@ def test_a_wrong_estimate_of_the_time_fails_one_transaction(
                 tx.enlist(store).append("row")
 
     transaction()
-    cluster._coordinator._time_offset_ms -= 60_000
+    cluster._coordinator.gtids._offset_ms -= 60_000
     with pytest.raises(TransactionAborted, match="deadline"):
         transaction()
     transaction()
@@ -544,8 +544,8 @@ def test_one_database_or_only_readers_need_no_log_entry(
         assert "a" not in cluster.map("stock")
     assert orders.rows == ["order"]
     assert entries(cluster) == before
-    assert cluster._coordinator.stats()["live"] == 0
-    counters = cluster._coordinator.counters
+    assert cluster._coordinator.agent.stats()["live"] == 0
+    counters = cluster._coordinator.context.counters
     assert (counters["one_phase"], counters["read_only"]) == (1, 1)
     assert "log_entries" not in counters
 
@@ -694,12 +694,12 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     now_ms = time_ms(cluster)
     gtid = join_gtid(now_ms - 3000, cluster._node.driver.view.session_id, 0)
     store.held[(gtid, BranchName(store.tag, b"nn", 1).pack())] = ["lost"]
-    cluster._coordinator.recover()
+    cluster._coordinator.agent.recover()
     here = cluster.stats()["transactions_here"]
     assert here["in_doubt"] == 1
     assert here["in_doubt_oldest_ms"] >= 3000
     assert commands.decode_reply(cluster._node.run(_resolve(gtid)))[0] == TxStatus.ABORTED
-    cluster._coordinator.recover()
+    cluster._coordinator.agent.recover()
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)
     assert here["counters"]["recovered"] >= 1  # the agent may search at the same time
@@ -708,10 +708,10 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
 def test_a_branch_may_end_while_its_handle_closes() -> None:
     """As in a web worker at a reload. Neither a commit nor the agent gets an error for the lazy log entry."""
     with coordlib.local() as cluster:
-        coordinator = cluster._coordinator
+        coordinator = cluster._coordinator.agent
         cluster._node._runtime.drain(0)  # the first step of `close`
         coordinator.forget([(join_gtid(1, 1, 0), b"branch")])
-    assert coordinator.counters["log_entries_lazy"] == 1
+    assert coordinator.context.counters["log_entries_lazy"] == 1
 
 
 def test_only_a_branch_that_stays_in_doubt_is_logged(
@@ -727,8 +727,8 @@ def test_only_a_branch_that_stays_in_doubt_is_logged(
 
     monkeypatch.setattr(store, "prepared", prepared)
     cluster.resource(store)
-    cluster._coordinator.recover()
-    cluster._coordinator.recover()
+    cluster._coordinator.agent.recover()
+    cluster._coordinator.agent.recover()
     logged = {text.split()[1] for text in caplog.messages if "is in doubt" in text}
     assert logged == {join_gtid(now_ms, session, 0).hex()}
 
@@ -758,7 +758,7 @@ def test_clusters_with_the_same_name_have_separate_branches(cluster: coordlib.Cl
 
 def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
     """Nobody would finish its branches. A second resource of the same name is refused, too."""
-    with pytest.raises(UsageError, match=r"give it to cluster\.resource"), cluster.transaction() as tx:
+    with pytest.raises(UsageError, match=r"pass it to cluster\.resource"), cluster.transaction() as tx:
         tx.enlist(Store("orders"))
     cluster.resource(Store("orders"))
     with pytest.raises(UsageError, match="another"):

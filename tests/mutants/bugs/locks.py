@@ -46,7 +46,13 @@ MUTANTS = (
         "last-waiter-is-served-first",
         "the first waiter may wait for ever",
         scenario("locks-first-come-first-served"),
-        [Edit("coordlib.machine.locks:Locks._enter", "last=not terms.beside", "last=_mutant_hit(False)")],
+        [
+            Edit(
+                "coordlib.machine.locks:LockState.add",
+                "self.waiters[acquisition] = None",
+                "self.waiters[acquisition] = None; self.waiters.move_to_end(acquisition, last=_mutant_hit(False))",
+            )
+        ],
     ),
     Mutant(
         "acquisition-that-timed-out-is-not-withdrawn",
@@ -54,9 +60,9 @@ MUTANTS = (
         scenario("locks-an-acquisition-that-timed-out"),
         [
             Edit(
-                "coordlib.api.locks.lock:_LockBase._wait_gen",
-                "            yield from self._withdraw_gen(ask, view)\n",
-                "            _mutant_hit()\n",
+                "coordlib.api.locks.lock:Acquisition._wait_in_queue_gen",
+                "            yield from self._leave_queue_gen()\n",
+                "            self._state = _mutant_hit(_State.IDLE)\n",
             )
         ],
     ),
@@ -81,8 +87,9 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.locks:LockState.has_room",
-                "len(self.holders) < limit",
-                "len(self.holders) < limit or (len(self.holders) == limit > 1 and _mutant_hit())",
+                "len(self.holders) < min([permits, *self.permits])",
+                "len(self.holders) < (limit := min([permits, *self.permits])) "
+                "or (len(self.holders) == limit > 1 and _mutant_hit())",
             )
         ],
     ),
@@ -94,29 +101,7 @@ MUTANTS = (
             Edit(
                 "coordlib.machine.locks:LockState.has_room",
                 "min([permits, *self.permits])",
-                "_mutant_hit() and permits",
-            )
-        ],
-    ),
-    Mutant(
-        "block-of-tokens-is-not-reserved",
-        "the next holder gets a token that a process with a kept lock has used",
-        Seeds(0),
-        [
-            Edit(
-                "coordlib.machine.locks:Locks._give_token", "+= acquisition.terms.tokens", "+= _mutant_hit(1)"
-            )
-        ],
-    ),
-    Mutant(
-        "kept-lock-repeats-its-token",
-        "a store cannot tell two holders of one process apart",
-        Seeds(2),
-        [
-            Edit(
-                "coordlib.api.locks.cache:_CachedGrant.grant_locally",
-                "local._token = self.next_token",
-                "local._token = _mutant_hit(self._token)",
+                "(_mutant_hit() and permits)",
             )
         ],
     ),
@@ -166,6 +151,6 @@ MUTANTS = (
         "holder-confirms-a-break-and-goes-on",
         "the process releases a broken lock, but `ensure_held` still returns",
         Seeds(1),
-        [Edit("coordlib.api.locks.grants:Grant._demanded", "self._node.grant_ended(self)", "_mutant_hit()")],
+        [Edit("coordlib.api.locks.lock:Acquisition.broken", "self._state = _State.BROKEN", "_mutant_hit()")],
     ),
 )

@@ -21,7 +21,6 @@ from typing import Any
 from unittest.mock import patch
 from uuid import UUID
 
-from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import InvariantViolation, QuotaExceeded, StorageCorrupt
 from coordlib.ops.request import Request
@@ -45,6 +44,7 @@ from tests.simulation.checks import marks
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
 from tests.simulation.etcd import SimulatedEtcd
+from tests.simulation.locks import acquire_gen
 
 __all__ = ["MARKS", "Report", "simulate"]
 
@@ -342,12 +342,11 @@ class _Run:
         seen = yield from place._get_gen(process.name, None)
         if seen != number and self.are_clocks_bounded:
             raise Violation("current read", f"{process.name} wrote {number}, but then read {seen}")
-        lock = _LockBase(process, f"probe {number}")
         try:
-            grant = yield from lock._acquire_gen(PROBE_SECONDS_MAX)
+            grant = yield from acquire_gen(process, f"probe {number}", PROBE_SECONDS_MAX)
         except QuotaExceeded:
             return  # applications hold as many locks as this run allows, which is a valid reply
-        yield from lock._release_gen(grant)
+        yield from grant.release_gen()
 
     def _run_to_end(self, process: ClientProcess, generator: Generator[Any, bytes, Any]) -> None:
         operation = process.start_operation(generator)

@@ -31,7 +31,7 @@ class LockModel:
         self.claims: list[Claim] = []
 
     def add(self, claim: Claim) -> None:
-        self.claims.insert(0 if claim.terms.beside else len(self.claims), claim)
+        self.claims.append(claim)
 
     def find(self, session: int, sequence: int) -> Claim | None:
         return next(
@@ -44,11 +44,10 @@ class LockModel:
     def obstacles(self, claim: Claim) -> list[Claim]:
         """The holders and the earlier waiters because of which a claim must wait."""
         earlier = self.claims[: self.claims.index(claim)]
-        base = self.find(claim.session, claim.terms.beside)
         found = []
         for name in claim.names:
             found += [each for each in earlier if not each.token and name in each.names]
-            holders = [each for each in self.holders(name) if each is not base]
+            holders = self.holders(name)
             if any(len(holders) >= each.terms.permits for each in (claim, *holders)):
                 found += holders
         return found
@@ -60,7 +59,7 @@ class LockModel:
 
     def pin(self, name: bytes, token: int, branches: Collection[tuple[bytes, bytes]]) -> None:
         for each in self.holders(name):
-            if each.token <= token < each.token + each.terms.tokens:
+            if each.token == token:
                 each.pins.update(branches)
 
     def unpin(self, branches: Collection[tuple[bytes, bytes]]) -> None:

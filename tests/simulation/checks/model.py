@@ -203,7 +203,7 @@ class LogModel:
                 "fencing token", f"entry {index} grants {lock!r} with token {token}, after {self._token}"
             )
         claim.token = token
-        self._token = token + claim.terms.tokens - 1
+        self._token = token
 
     def _decide(self, index: int, session: int, args: list[Any], results: list[Any]) -> None:
         _, gtid, _, participants, guards, _, writes, _ = args

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from coordlib.api.core.codec import CANONICAL, encode_key, encode_name
-from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.lock import Acquisition
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
@@ -366,7 +366,7 @@ class Claims:
         operation = self.operations.get(holder)
         if operation is not None:
             grant = self._grant(holder)
-            expected: Any = (grant._view.session_id, grant._sequence, grant._token)
+            expected: Any = (grant.session.session_id, grant._request.sequence, grant.token)
             seen: Any = None if lock is None else (lock.session, lock.sequence, lock.token)
         else:
             expected = None if holder == "nobody" else holder
@@ -377,9 +377,9 @@ class Claims:
         _, lock = self._lock(lock_name, options)
         self._compare(f"waiters of {lock_name}", number, len(lock.waiters or ()) if lock is not None else 0)
 
-    def _grant(self, name: str) -> Grant:
+    def _grant(self, name: str) -> Acquisition:
         grant = getattr(self.operations.get(name), "result", None)
-        if not isinstance(grant, Grant):
+        if not isinstance(grant, Acquisition):
             raise ScenarioError(f"{name} has no grant")
         return grant
 

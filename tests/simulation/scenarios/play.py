@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import _Attempt, _LockBase
+from coordlib.api.locks.lock import Acquisition
 from coordlib.api.maps.map import ABSENT, _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config import Timing
@@ -20,6 +20,7 @@ from coordlib.machine.members import MemberRegistry
 from coordlib.storage.records import SEGMENT_HEADER_SIZE
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import ImpatientNode, RunningOperation
+from tests.simulation.locks import attempt_gen
 from tests.simulation.scenarios.claims import Claims, entries_text
 from tests.simulation.scenarios.script import Command, Scenario, ScenarioError
 from tests.simulation.scenarios.stage import Actor, Stage, StageDisk, StageMember
@@ -621,19 +622,16 @@ class Play(Claims):
         """`acquire n1 lock [timeout=5s] [as a1]`; `timeout=0` does not wait."""
         node, lock_name = words
         process = self._up(node)
-        lock = _LockBase(process.client, lock_name)
         timeout = _milliseconds(options["timeout"]) / 1000 if "timeout" in options else None
-        self._begin(process, lock._try_gen(timeout, _Attempt()), name)
+        self._begin(process, attempt_gen(process.client, lock_name, timeout), name)
 
     def do_release(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`release a1 [as p1]`: the process that acquired the lock releases it."""
         operation = self.operations[words[0]]
         grant = operation.result
-        if not isinstance(grant, Grant):
+        if not isinstance(grant, Acquisition):
             raise ScenarioError(f"{words[0]} has no grant")
-        process = self._up(operation.process.name)
-        lock = _LockBase(process.client, grant.name)
-        self._begin(process, lock._release_gen(grant), name)
+        self._begin(self._up(operation.process.name), grant.release_gen(), name)
 
     # -- snapshots
 

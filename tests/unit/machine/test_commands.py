@@ -44,13 +44,11 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     MemberRegistry.settle: MemberRegistry.settle.encode(["a", "b"], []),
     MemberRegistry.log_time: MemberRegistry.log_time.encode(-5),
     MemberRegistry.record_disk: MemberRegistry.record_disk.encode("a", NONCE),
-    Locks.begin_epoch: Locks.begin_epoch.encode(7),
     Locks.acquire: Locks.acquire.encode(b"lock"),
     Locks.release: Locks.release.encode(b"lock", 1),
     Locks.claim: Locks.claim.encode([b"lock", b"other"], permits=3, delay_ms=1000),
     Locks.seize: Locks.seize.encode(b"lock"),
     Locks.revoke: Locks.revoke.encode(b"lock"),
-    Locks.recall: Locks.recall.encode(b"lock"),
     Locks.tidy: Locks.tidy.encode(),
     Maps.put: Maps.put.encode_guarded((b"lock", 1), b"m", b"k", b"v"),
     Maps.insert: Maps.insert.encode(b"m", b"k", b"v"),
@@ -205,7 +203,7 @@ def test_query_of_an_unknown_number_is_refused() -> None:
 
 
 def test_only_the_leaders_own_commands_are_internal() -> None:
-    """A client may neither expire sessions nor record disks nor begin a token epoch."""
+    """A client may neither expire sessions nor record disks."""
     internal = {declared for declared in COMMANDS if declared.is_internal}
     assert {
         Sessions.expire,
@@ -213,7 +211,6 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
         MemberRegistry.log_time,
         MemberRegistry.record_disk,
         MemberRegistry.settle,
-        Locks.begin_epoch,
         Locks.tidy,
         Maps.tidy,
         Streams.tidy,
@@ -255,7 +252,6 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
         encode([Sessions.checkpoint.number, [[1, -2]]]),
         encode([Sessions.checkpoint.number, [[1]]]),
         encode([Sessions.checkpoint.number, {}]),
-        encode([Locks.begin_epoch.number, 1 << 15]),
         encode([IdWindows.lease.number, b"n", [41, 12, 10, 1, 0], 1000]),
         encode([IdWindows.lease.number, b"n", [41, 12, 10, 1, 0, True], 1000]),
         encode([IdWindows.lease.number, b"n", "layout", 1000]),

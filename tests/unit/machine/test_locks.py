@@ -9,8 +9,8 @@ import pytest
 from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded
 from coordlib.machine import Limits, Machine, StaleRequest, commands
-from coordlib.machine.effects import LockDemanded, LockGranted, LockWithdrawn, SessionEnded
-from coordlib.machine.locks import Demand, Locks
+from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn, SessionEnded
+from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from tests.unit.machine.driver import Driver, ready, restore, snapshot
@@ -86,12 +86,11 @@ def test_a_lock_that_nobody_wants_leaves_no_memory() -> None:
 
 def test_a_new_restore_epoch_lifts_all_tokens() -> None:
     """
-    After a restore from a backup no token of the lost history is granted again. An epoch never goes back.
+    After a restore from a backup no token of the lost history is granted again.
     """
     driver, session = ready()
     _, before = acquire(driver, session)
-    driver.run(0, Locks.begin_epoch.encode(3))
-    driver.run(0, Locks.begin_epoch.encode(2))
+    driver.machine.kind(Locks).epoch = 3  # as `coordlib restore` does
     _, after = acquire(driver, session, b"other")
     assert (before, after, driver.machine.kind(Locks).epoch) == (1, 3 << 48 | 2, 3)
 
@@ -162,7 +161,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     applied = driver.apply(operator, Locks.seize.encode(LOCK))
     assert commands.decode_reply(applied.reply) == [True, 1]
     assert (
-        LockDemanded(holder, 1, 1, Demand.BREAK),
+        LockBroken(holder, 1, 1),
         LockWithdrawn(holder, 1),
         LockGranted(waiter, 1, LOCK, 2),
     ) == applied.effects
@@ -265,8 +264,8 @@ def test_locks_are_listed_page_by_page() -> None:
     assert [[names[3], first, "one", 4, 1000, 1]] == [row for row in rows if row[0] == names[3]]
     assert [[first, "one", 4, 1000], [[second, "two"]], 1] == driver.ask(Locks.info.encode(names[3]))
     driver.run(second, Locks.claim.encode([b"has only a waiter", names[3]]))
-    driver.run(second, Locks.claim.encode([b"kept"], tokens=16))
+    driver.run(second, Locks.acquire.encode(b"held"))
     assert driver.ask(Locks.listing.encode(None, 1)) == [
-        [[b"kept", second, "two (keeping)", 26, 1000, 0]],
+        [[b"held", second, "two", 26, 1000, 0]],
         True,
     ]

@@ -43,7 +43,7 @@ class Stage(Driver):
         for session in (self.waiter, self.holder, self.last_waiter):
             self.run(session, Locks.acquire.encode(b"desk"))
         self.run(self.holder, Locks.acquire.encode(b"gate"))
-        self.run(self.holder, Locks.claim.encode([b"kept"], tokens=16, delay_ms=50))
+        self.run(self.holder, Locks.claim.encode([b"delayed"], delay_ms=50))
         self.run(dead := self.open(), Locks.claim.encode([b"late", b"later"], delay_ms=5))
         self.run(0, Sessions.expire.encode([dead]))
         for service in ("stock", "billing"):
@@ -91,7 +91,6 @@ SITUATIONS: dict[str, Situation] = {
     "a member has lost its vote": lambda s: (0, MemberRegistry.settle.encode(["a"], ["b"])),
     "the date is corrected": lambda s: (0, MemberRegistry.log_time.encode(5000)),
     "a disk is recorded": lambda s: (0, MemberRegistry.record_disk.encode("b", bytes(range(16)))),
-    "tokens begin a new epoch": lambda s: (0, Locks.begin_epoch.encode(2)),
     "a free lock is acquired": lambda s: (s.quiet, Locks.acquire.encode(b"free")),
     "the first waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"gate")),
     "another waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"door")),
@@ -101,8 +100,6 @@ SITUATIONS: dict[str, Situation] = {
     "a lock is seized": lambda s: (s.quiet, Locks.seize.encode(b"desk")),
     "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
     "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
-    "a kept lock is recalled": lambda s: (s.quiet, Locks.acquire.encode(b"kept", False)),
-    "a kept lock is only recalled": lambda s: (s.quiet, Locks.recall.encode(b"kept")),
     "a delay ends": lambda s: (0, Locks.tidy.encode()),
     "a key is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"new", b"v")),
     "a key is put again": lambda s: (s.quiet, Maps.put.encode(b"many", b"0", b"new")),

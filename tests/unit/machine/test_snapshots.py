@@ -37,7 +37,6 @@ def populated(seed: int = 1, limits: Limits | None = None) -> Driver:
     sessions = [driver.open(f"worker-{number}", 5000 + number) for number in range(5)]
     driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     driver.run(0, Sessions.checkpoint.encode([(sessions[1], 1234)]))
-    driver.run(0, Locks.begin_epoch.encode(2))
     for _ in range(400):
         disturb(driver, rng, sessions)
         driver.now_ms += rng.randrange(10)
@@ -101,6 +100,7 @@ def test_a_restored_machine_is_the_machine() -> None:
     """A restored machine has the same sessions, replies, locks, tokens, maps, members, time and limits."""
     limits = Limits(maps_max=17)
     driver = populated(limits=limits)
+    driver.machine.kind(Locks).epoch = 2  # as after a restore from a backup
     other = restore(snapshot(driver.machine))
     other.check_invariants()
     assert driver.machine.digest() == other.digest()

@@ -10,7 +10,6 @@ import pytest
 
 import coordlib
 from coordlib import cbor
-from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import NoQuorum
 from coordlib.node.client.kernel import DETOUR_MS
@@ -21,6 +20,7 @@ from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.testing.simulation.world import World
 from coordlib.transport.base import RouteEnded
 from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, RequestKind
+from tests.simulation.locks import acquire_gen
 from tests.unit.node.support import all_work, leader_of, make_kernel, run, running, separate
 
 SESSION_TTL = 2.0
@@ -172,8 +172,8 @@ def test_a_leader_serves_the_watches_of_its_first_clients_only(
 
 def test_a_wait_for_a_lock_is_no_silence(world: World) -> None:
     holder, waiter = world.start_client("c1"), world.start_client("c2")
-    run(holder, _LockBase(holder, "door")._acquire_gen(5))
-    waiter.start_operation(_LockBase(waiter, "door")._acquire_gen(None))
+    run(holder, acquire_gen(holder, "door", 5))
+    waiter.start_operation(acquire_gen(waiter, "door", None))
     world.run(500)
     assert not world.run(5 * RESEND_MS, lambda: waiter.kernel.session.leader != leader_of(world).name)
 

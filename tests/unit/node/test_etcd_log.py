@@ -11,7 +11,6 @@ import pytest
 
 from coordlib.api.admin.operating import transfer_gen
 from coordlib.api.core.base import ask_gen
-from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Tuning
 from coordlib.errors import CommitTimeout, Overloaded, StorageCorrupt, UpgradeNeeded, UsageError
@@ -31,6 +30,7 @@ from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.eventual_maps import _Map, _Node
 from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
+from tests.simulation.locks import acquire_gen
 from tests.unit.node.support import client_on, run
 
 
@@ -99,7 +99,7 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     """A client that knows one address, as that of a Service, even keeps its lock."""
     first = fleet.launch(endpoint="memory://service")
     client = fleet.start_client("c1", ["memory://service"])
-    grant = run(client, _LockBase(client, "lock")._acquire_gen(5))
+    grant = run(client, acquire_gen(client, "lock", 5))
     fleet.put(client, 1)
     flush(fleet, first.application, ann=7)
     first.crash()
@@ -108,7 +108,7 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     fleet.launch(endpoint="memory://service")
     assert fleet.get(client) == 1
     assert not grant.lost
-    assert run(second, _LockBase(second.application, "other")._acquire_gen(5)).token > grant.token
+    assert run(second, acquire_gen(second.application, "other", 5)).token > grant.token
 
 
 def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
@@ -425,7 +425,7 @@ def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: Fleet) -> N
     """The write that meets the quota may still happen. Later ones are refused."""
     fleet.launch()
     client = fleet.launch().application
-    grant = run(client, _LockBase(client, "lock")._acquire_gen(5))
+    grant = run(client, acquire_gen(client, "lock", 5))
     fleet.put(client, 1)
     fleet.etcd.full_until_ms = fleet.now + 60_000
     with pytest.raises(CommitTimeout):

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from coordlib.api.locks.lock import _LockBase
 from coordlib.api.maps.map import _MapBase
 from coordlib.config import Timing
 from coordlib.machine.sessions import Sessions
@@ -15,6 +14,7 @@ from coordlib.node.member.owners import REPORT_AGAIN_MS, SessionOwners
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, SessionsEnded
+from tests.simulation.locks import acquire_gen
 from tests.unit.machine.driver import Driver
 from tests.unit.node.support import PATIENCE_MS, follower_of, leader_of, run, running
 
@@ -57,7 +57,7 @@ def world() -> Iterator[World]:
 def holder_on(member: MemberProcess, **options: Any) -> tuple[ClientProcess, int]:
     """The application beside a member, with a lock, and its session."""
     application = member.application
-    run(application, _LockBase(application, "door", **options)._acquire_gen(5))
+    run(application, acquire_gen(application, "door", 5, **options))
     member.world.run(SOON_MS)
     return application, application.kernel.session.id
 
@@ -123,7 +123,7 @@ def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(
     application, _ = holder_on(follower_of(world), delay=0.1)
     leader = leader_of(world)
     other = leader.application
-    waiting = other.start_operation(_LockBase(other, "door")._acquire_gen(None))
+    waiting = other.start_operation(acquire_gen(other, "door", None))
     run(other, _MapBase(other, "cache")._update_gen(dict.fromkeys(range(1000)), {}, ttl=0.001))
     application.kill()
     assert world.run(PATIENCE_MS, lambda: waiting.is_done)
@@ -134,7 +134,7 @@ def test_the_delay_of_a_lock_counts_after_the_end_of_its_holder(world: World) ->
     """Work that the process has started elsewhere may still run."""
     application, _ = holder_on(follower_of(world), delay=3)
     other = leader_of(world).application
-    waiting = other.start_operation(_LockBase(other, "door")._acquire_gen(None))
+    waiting = other.start_operation(acquire_gen(other, "door", None))
     application.kill()
     assert not world.run(2900, lambda: waiting.is_done)
     assert world.run(2000, lambda: waiting.is_done)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.api.locks.lock import _LockBase
 from coordlib.cbor import encode
 from coordlib.config import Timing, Tuning
 from coordlib.errors import CoordError, LockTimeout, Overloaded, QuotaExceeded, SessionExpired, UsageError
@@ -22,6 +21,7 @@ from coordlib.node.common.membership import Membership
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
+from tests.simulation.locks import acquire_gen
 from tests.unit.node.scripted_log import Log
 from tests.unit.node.support import follower_of, leader_of, run, running
 
@@ -488,10 +488,10 @@ def test_a_wait_ends_with_the_acquisition_that_is_withdrawn() -> None:
     with running(1) as world:
         leader = leader_of(world)
         other = follower_of(world)
-        run(other, _LockBase(other.application, "door")._acquire_gen(None))
+        run(other, acquire_gen(other.application, "door", None))
         for member in (leader, other):
             with pytest.raises(LockTimeout):
-                run(member, _LockBase(member.application, "door")._acquire_gen(0.05))
+                run(member, acquire_gen(member.application, "door", 0.05))
         world.run(1000)
         service = leader.service
         assert service is not None

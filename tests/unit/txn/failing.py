@@ -22,7 +22,7 @@ from typing import Any, Final
 import psycopg
 
 import coordlib
-from coordlib.api.transactions import coordinator
+from coordlib.api.transactions import agent
 from coordlib.node.common.links import Links
 from coordlib.txn import commit, journal
 from coordlib.txn.resources import PostgreSQL
@@ -199,7 +199,7 @@ class Initiator:
 
 def main() -> None:
     given = json.loads(sys.stdin.readline())
-    coordinator.SEARCH_EVERY_MS = coordinator.SEARCH_AGAIN_MS = given["search_every_ms"]  # type: ignore[misc]
+    agent.SEARCH_EVERY_MS = agent.SEARCH_AGAIN_MS = given["search_every_ms"]  # type: ignore[misc]
     # Use only the given endpoints. Those that members have for each other would bypass the proxies.
     Links.connect_missing = lambda self, endpoints: None  # type: ignore[method-assign]
     with coordlib.connect(

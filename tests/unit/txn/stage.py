@@ -25,7 +25,7 @@ import pymysql
 
 import coordlib
 from coordlib.api.core.base import ask_gen
-from coordlib.api.transactions import coordinator
+from coordlib.api.transactions import agent
 from coordlib.config import Timing
 from coordlib.machine.transactions import Transactions
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
@@ -62,7 +62,7 @@ class Bounds:
     """
 
     answer = Timing().request_timeout_ms / 1000
-    look = coordinator.LOOK_EVERY_SECONDS
+    look = agent.POLL_SECONDS
     search = SEARCH_EVERY_MS / 1000 + look
     ask = service_branches.ASK_EVERY_MS_MAX / 1000 + look
     detached = mariadb._DETACHED_S + search  # MariaDB: one more search

@@ -176,7 +176,7 @@ def test_a_block_that_ends_after_its_timeout_raises_no_error_of_the_driver(run: 
                 session = await tx.enlist(rows)
                 await session.execute(text("SET LOCAL idle_in_transaction_session_timeout = 1"))
                 session.add(Row(name="a", number=2**40))  # a flush fails even if the server is late
-                tx._open_buffer.expires_ms = 0
+                tx._scope.buffer.expires_ms = 0
 
     assert run(scenario) == []
 

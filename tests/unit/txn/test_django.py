@@ -339,7 +339,7 @@ def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, r
     resource, own = register(), connections["default"]
     with pytest.raises(RuntimeError), cluster.transaction() as tx:
         add("a")
-        (participant,) = tx._require_active().participants
+        (participant,) = tx._scope.work.participants
         participant.prepare(0).run()  # type: ignore[union-attr]
         assert not own.in_atomic_block
         (found,) = resource.prepared()
@@ -419,7 +419,7 @@ def test_the_middleware_lets_the_orm_take_part(
             with other.export_transaction(f"GET /?name={name}") as exported:
                 exported.receive(Context().run(serve, name, exported.header))
 
-        with contextlib.closing(other._node.component(Coordinator).resources["rows"]), other:  # type: ignore[type-var]
+        with contextlib.closing(other._node.component(Coordinator).agent.resources["rows"]), other:  # type: ignore[type-var]
             with pytest.raises(RuntimeError), other.transaction():
                 call("rolled-back")
                 raise RuntimeError

@@ -55,7 +55,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from coordlib.api.transactions import coordinator
+from coordlib.api.transactions import agent
 from coordlib.errors import CoordError, HeuristicOutcome, TransactionAborted
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.driver import monotonic_ms, wall_ms
@@ -86,7 +86,7 @@ def stage(
 ) -> Iterator[Stage]:
     with pytest.MonkeyPatch.context() as patch:
         for name in ("SEARCH_EVERY_MS", "SEARCH_AGAIN_MS"):
-            patch.setattr(coordinator, name, SEARCH_EVERY_MS)
+            patch.setattr(agent, name, SEARCH_EVERY_MS)
         directory = tmp_path_factory.mktemp("failures")
         with Stage(
             postgresql_server,
@@ -206,7 +206,7 @@ def test_service_dies_after_it_has_finished(stage: Stage) -> None:
     host.died()
     assert initiator.said() == "committed"
     stage.host()
-    stage.await_end("r9", EVERYWHERE, Bounds.told + 2 * coordinator.SEARCH_EVERY_MS / 1000)
+    stage.await_end("r9", EVERYWHERE, Bounds.told + 2 * agent.SEARCH_EVERY_MS / 1000)
     stage.rest(initiator)
 
 

@@ -66,7 +66,7 @@ class Shop:
 
     def lose_memory(self) -> None:
         """Forget the prepared branches, as a callee does that is killed."""
-        branches = self.cluster._coordinator.service_branches
+        branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
         for key in list(branches.live):
             for participant in branches.live.pop(key).participants:
@@ -75,7 +75,7 @@ class Shop:
 
     def inquire(self) -> None:
         """Let the prepared branches ask for their outcomes now."""
-        branches = self.cluster._coordinator.service_branches
+        branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
         while branches.live:
             for branch in list(branches.live.values()):
@@ -85,7 +85,7 @@ class Shop:
 
     def recover(self) -> None:
         while self.postgres.prepared():
-            self.cluster._coordinator.recover()
+            self.cluster._coordinator.agent.recover()
 
 
 @pytest.fixture
@@ -178,11 +178,11 @@ def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: S
 
 def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -> None:
     with (
-        pytest.raises(coordlib.TransactionAborted, match="Write each row in one call only"),
+        pytest.raises(coordlib.TransactionAborted, match="Write each row in only one call"),
         shop.transaction() as tx,
     ):
         shop.client().post("/stock/200")
-        tx._require_active().expires_ms = shop.cluster._node.clock() + 200
+        tx._scope.work.expires_ms = shop.cluster._node.clock() + 200
         call = shop.cluster.export_transaction("POST /stock/200")
         response = httpx.Client(transport=httpx.WSGITransport(shop.app)).post(
             f"{ORIGIN}/stock/200", headers={HEADER: call.header}
@@ -213,8 +213,8 @@ def test_an_execution_that_the_decision_does_not_list_is_rolled_back_also_after_
 ) -> None:
     with shop.transaction() as tx:
         shop.client(Network(shop, "unheard", "heard")).post("/nothing/200")
-    coordinator = shop.cluster._coordinator
-    shop.cluster._node.run(coordinator._forget_gen(coordinator.clock() + 60_000))
+    agent = shop.cluster._coordinator.agent
+    shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     if is_killed:
         shop.lose_memory()
         shop.recover()
@@ -237,7 +237,7 @@ def test_a_lost_response_aborts_even_if_the_error_is_ignored(shop: Shop) -> None
 def test_the_timeout_of_the_transaction_limits_a_request_and_aborts(shop: Shop) -> None:
     def time_out(request: httpx.Request) -> httpx.Response:
         assert 0 < request.extensions["timeout"]["read"] < 2 * LONG
-        tx._require_active().expires_ms = 0
+        tx._scope.work.expires_ms = 0
         raise httpx.ReadTimeout("late")
 
     with pytest.raises(coordlib.TransactionAborted, match="deadline"), shop.transaction() as tx:
@@ -276,13 +276,13 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     )
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
-        (callee,) = tx._require_active().participants
+        (callee,) = tx._scope.work.participants
         monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     for branch in shop.database.prepared():
         shop.database.finish(branch, True)
-    coordinator = shop.cluster._coordinator
-    coordinator._forgotten += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
-    shop.cluster._node.run(coordinator._forget_gen(coordinator.clock() + 60_000))
+    agent = shop.cluster._coordinator.agent
+    agent._finished.pending += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
+    shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     shop.inquire()
     shop.cluster.close()  # waits for the hooks
     assert (shop.names(), heard) == (["stock"], ["commit"])
@@ -381,7 +381,10 @@ def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
 
 def test_a_handler_cannot_leave_the_transaction_by_mistake_with_another_handle(shop: Shop) -> None:
     def use_other(tx: Any) -> None:
-        with pytest.raises(coordlib.UsageError, match="handle of the middleware"), other.transaction():
+        with (
+            pytest.raises(coordlib.UsageError, match="cluster object of the middleware"),
+            other.transaction(),
+        ):
             pass
         with other.transaction(propagation="requires_new"):
             other.map("audit")["seen"] = True

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordlib.api.transactions import coordinator
+from coordlib.api.transactions import agent
 from coordlib.testing.databases import PostgreSQLServer
 from tests.fleet import Links
 from tests.unit.txn.stage import EVERYWHERE, NOWHERE, SEARCH_EVERY_MS, TIMEOUT_SECONDS, Bounds, Process, Stage
@@ -35,7 +35,7 @@ def stage(
 ) -> Iterator[Stage]:
     with pytest.MonkeyPatch.context() as patch:
         for name in ("SEARCH_EVERY_MS", "SEARCH_AGAIN_MS"):
-            patch.setattr(coordinator, name, SEARCH_EVERY_MS)
+            patch.setattr(agent, name, SEARCH_EVERY_MS)
         directory = tmp_path_factory.mktemp("partitions")
         with Stage(postgresql_server, directory, "partitions", links=links) as stage:
             yield stage

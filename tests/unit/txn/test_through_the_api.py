@@ -26,7 +26,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
-from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import ConfigError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.resources import statements
@@ -64,7 +64,7 @@ def test_each_kind_of_transaction_and_its_log_entries(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
     """There is no entry if nothing was written, or if there is only one branch. Otherwise there is one."""
-    counters = cluster._coordinator.counters
+    counters = cluster._coordinator.context.counters
     stock = cluster.map("stock")
     with cluster.transaction() as tx:
         tx.enlist(orders).execute("SELECT 1").fetchall()
@@ -200,12 +200,12 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
 @pytest.fixture
 def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
     """Interrupts a commit after its votes. The background ends the branches only during the call of the result."""
-    may_finish, has_finished, finish = threading.Event(), threading.Event(), Coordinator._finish
+    may_finish, has_finished, finish = threading.Event(), threading.Event(), RecoveryAgent._finish
 
     def interrupted(*_: object) -> bytes:
         raise Signal
 
-    def late(coordinator: Coordinator, unfinished: Unfinished) -> None:
+    def late(coordinator: RecoveryAgent, unfinished: Unfinished) -> None:
         may_finish.wait()
         try:
             finish(coordinator, unfinished)
@@ -217,7 +217,7 @@ def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
         has_finished.wait()
 
     monkeypatch.setattr("coordlib.txn.commit._decide_body", interrupted)
-    monkeypatch.setattr(Coordinator, "_finish", late)
+    monkeypatch.setattr(RecoveryAgent, "_finish", late)
     yield go_on
     may_finish.set()
 
@@ -307,12 +307,10 @@ def test_an_async_block_that_misses_its_end_does_not_share_a_connection(postgres
         ):
             orders = await cluster.resource(postgres.make("orders"))
             tx, has_ended = cluster.transaction(timeout=60), asyncio.Event()
-            clean_up = tx._watch_block()
-            assert clean_up is not None
             await tx.__aenter__()
             await tx.enlist(orders, using=own)
             tx.on_abort(partial(asyncio.get_running_loop().call_soon_threadsafe, has_ended.set))
-            clean_up()
+            del tx
             was_closed = own.closed
             await has_ended.wait()
         orders.close()
@@ -352,14 +350,15 @@ def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.L
             # Its caller disappears: it never sends an ABORT.
             lost = await cluster.transaction(timeout=60).begin()
             await shop.order("lost")
-            lost._leave()
-            service_branches = cluster._coordinator.service_branches
+            lost._lifecycle._leave()
+            lost._lifecycle._finalizer.detach()
+            service_branches = cluster._coordinator.agent.service_branches
             assert service_branches is not None
             # The timeout passes: first for the server, then for the service.
             postgres.disconnect(connections[3].backend_pid)
             (branch,) = service_branches.live.values()
             branch.expires_ms = 0
-            cluster._coordinator.start_agent()  # wakes it
+            cluster._coordinator.agent.start()  # wakes it
             while service_branches.live:
                 await asyncio.sleep(0.05)
             assert connections[3].status == psycopg.pq.ConnStatus.BAD
@@ -389,7 +388,7 @@ def test_sqlite_commits_alone_and_is_refused_beside_anything_else(
         with cluster.transaction() as tx:
             assert tx.enlist(notes).execute("SELECT name FROM item").fetchall() == [("a",)]
     assert (postgres.rows(), cluster.map("stock").snapshot()) == ([], {})
-    counters = cluster._coordinator.counters
+    counters = cluster._coordinator.context.counters
     assert (counters["one_phase"], counters.get("log_entries", 0)) == (2, 0)
 
 

@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.core.write_buffer import WriteBuffer
-from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import _LockBase
+from coordlib.api.locks.lock import Acquisition
 from coordlib.cbor import decode, encode
 from coordlib.errors import (
     CallLost,
@@ -25,11 +24,10 @@ from coordlib.errors import (
     TransactionAborted,
 )
 from coordlib.machine import commands
-from coordlib.machine.locks import Locks
 from coordlib.machine.services import Services
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.effects import InboundCall
-from coordlib.ops.request import FOREVER_MS, Do, OpGen, Pause, Request, Together
+from coordlib.ops.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
@@ -55,6 +53,7 @@ from tests.simulation.campaign.workload.stores import (
     LedgerHandler,
     Part,
 )
+from tests.simulation.locks import acquire_gen
 
 if TYPE_CHECKING:
     from tests.simulation.campaign.workload.bank import Bank
@@ -119,7 +118,7 @@ class Transfer:
         self.gtid = b""
         self.parts: list[Part] = []
         self.keys: tuple[bytes, ...] = ()  # keys of the map that its decision changes
-        self.grant: Grant | None = None  # of the lock of the vault that it changes
+        self.grant: Acquisition | None = None  # of the lock of the vault that it changes
         self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
 
     def is_alone(self, part: Part) -> bool:
@@ -533,29 +532,24 @@ class BankProcess:
         except GeneratorExit:
             raise
         except BaseException:
-            yield from self._release_gen(transfer)
+            self._release(transfer)
             raise
-        yield from self._release_gen(transfer)
+        self._release(transfer)
 
     def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
         """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
-        lock = _LockBase(self.process, name.decode())
-        grant = transfer.grant = yield from lock._acquire_gen(VAULT_SECONDS)
-        guard = (grant._lock_name, grant._token)
-        buffer.put(VAULTS, name, encode(grant._token), guard)
+        grant = transfer.grant = yield from acquire_gen(self.process, name.decode(), VAULT_SECONDS)
+        buffer.put(VAULTS, name, encode(grant.token), (name, grant.token))
         if stream.random() < 0.15:
             # Continue without noticing that the lock has another holder.
-            yield from self._release_gen(transfer)
+            self._release(transfer)
             yield Pause(stream.randint(1, 400) / 1000)
 
-    def _release_gen(self, transfer: Transfer) -> OpGen[None]:
-        grant = transfer.grant
-        if grant is not None and not grant._is_released:
-            grant._released()
-            body = Locks.release.encode(grant._lock_name, grant._sequence)
-            yield Request(RequestKind.COMMAND, body, FOREVER_MS, view=grant._view, is_detached=True)
+    def _release(self, transfer: Transfer) -> None:
+        if transfer.grant is not None:
+            transfer.grant.abandon()
 
     def _transfer_gen(self, transfer: Transfer) -> OpGen[None]:
         tx = yield from self._begin_gen(self.stream.choice(self.settings.timeouts_ms))

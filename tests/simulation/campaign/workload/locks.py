@@ -10,8 +10,10 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.api.locks.grants import Grant, GrantState
-from coordlib.api.locks.lock import LockInfo, _Attempt, _LockBase
+from coordlib.api.locks.grants import GrantState
+from coordlib.api.locks.inspection import LockInfo, info_gen
+from coordlib.api.locks.lock import Acquisition
+from coordlib.api.locks.spec import lock_spec
 from coordlib.api.maps.map import ABSENT
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
@@ -20,6 +22,7 @@ from coordlib.ops.request import Expiry, OpGen, Request, SessionState, SessionVi
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Key, Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.locks import acquire_gen, attempt_gen
 
 __all__ = ["Hold", "Locks"]
 
@@ -35,10 +38,9 @@ PAUSED_MS: Final = 50
 class Hold:
     """A grant that an application holds."""
 
-    def __init__(self, worker: Worker, client: str, lock: _LockBase, grant: Grant, uses: int) -> None:
+    def __init__(self, worker: Worker, client: str, grant: Acquisition, uses: int) -> None:
         self.worker = worker
         self.client = client
-        self.lock = lock
         self.grant = grant
         self.uses = uses  # number of further uses
         self.until_ms = 0  # time of the next use
@@ -48,13 +50,13 @@ class Hold:
         self.was_suspended = False
 
     def __str__(self) -> str:
-        return f"{self.client} with token {self.grant._token}"
+        return f"{self.client} with token {self.grant.token}"
 
     @property
     def is_relied_on(self) -> bool:
         """Whether the holder would now find the lock held."""
         process = self.worker.process
-        if not process.is_up or self.grant._is_released:
+        if not process.is_up:
             return False
         return self.grant.state in (GrantState.HELD, GrantState.SUSPENDED)
 
@@ -100,7 +102,6 @@ class Locks(Service):
         site, name = self.site, key.name
         share = site.load.share_ttls
         ttl = stream.choice((0.1, 0.5, 3.0)) if share and stream.random() < share else None
-        lock = _LockBase(worker.process, name, ttl=ttl)
         timeout = stream.choice((0, 0, 0.05, 0.3, 2.0, 2.0, 8.0, None))
         client = worker.take_client()
         worker.outstanding += 1
@@ -110,7 +111,7 @@ class Locks(Service):
         def ended(task: Task) -> None:
             key.ended_one(task, is_read=False)
             if task.outcome is Outcome.DONE:
-                self._granted(task, lock, floor, stream)
+                self._granted(task, floor, stream)
                 return
             worker.outstanding -= 1
             if isinstance(task.error, LockTimeout):
@@ -132,7 +133,9 @@ class Locks(Service):
             worker,
             self.name,
             f"acquire of {name} within {timeout} s",
-            lambda _: lock._try_gen(timeout, _Attempt()),  # the history knows one request for each call
+            lambda _: attempt_gen(
+                worker.process, name, timeout, ttl=ttl
+            ),  # the history knows one request for each call
             ended,
             record=("acquire", name, {"owner": client, "ttl_ns": None}),
             client=client,
@@ -154,19 +157,19 @@ class Locks(Service):
                 self.site.marks.hit("withdrawn_acquire_granted_later_released")
         self._withdrawals = left
 
-    def _granted(self, task: Task, lock: _LockBase, floor: int, stream: RandomStream) -> None:
+    def _granted(self, task: Task, floor: int, stream: RandomStream) -> None:
         site, grant = self.site, task.result
-        token = grant._token
+        token = grant.token
         task.answered({"ok": True, "token": token})
-        hold = Hold(task.worker, task.client, lock, grant, stream.randrange(4))
+        hold = Hold(task.worker, task.client, grant, stream.randrange(4))
         self._check_token(token, floor, str(hold), task)
         if self._withdrawals:
             self._check_withdrawals()
-        holds = self._holds[lock.name]
+        holds = self._holds[grant.name]
         holds.append(hold)
         self._of_worker.setdefault(task.worker, {})[hold] = None
         if len(holds) > 1:
-            self._contested[lock.name] = None
+            self._contested[grant.name] = None
             self.check()
         if task.steps > 1:
             site.marks.hit("acquire_granted_after_waiting")
@@ -200,10 +203,10 @@ class Locks(Service):
     def _has_ended(hold: Hold) -> bool:
         grant = hold.grant
         return (
-            grant._is_released
+            grant.state == GrantState.RELEASED
             or hold.worker.is_ended
             or not hold.worker.process.is_up
-            or grant._view.state >= SessionState.LOST
+            or grant.session.state >= SessionState.LOST
         )
 
     def session_changed(self, worker: Worker, view: SessionView, state: SessionState) -> None:
@@ -224,7 +227,7 @@ class Locks(Service):
 
     def _expect_lost(self, hold: Hold, task: Task, what: str) -> None:
         if self.site.are_clocks_bounded and hold.is_relied_on:
-            self.site.broken("locks", f"{what}, but {hold} still relies on {hold.lock.name}: {task}")
+            self.site.broken("locks", f"{what}, but {hold} still relies on {hold.grant.name}: {task}")
 
     # -- holding -----------------------------------------------------------------------------------------------------
 
@@ -257,11 +260,11 @@ class Locks(Service):
         if state == GrantState.LOST:
             marks.hit("grant_lost_while_paused" if hold.was_paused else "grant_lost")
             now = hold.worker.process.clock()
-            if grant._limit is not None and grant._view.is_valid(now):
+            if grant.spec.ttl_ms is not None and grant.session.is_valid(now):
                 marks.hit("grant_ended_by_its_ttl")
-                if now < grant._until_ms:
-                    early = f"{grant._until_ms - now} ms before its ttl was over"
-                    self.site.broken("locks", f"{hold} lost {hold.lock.name} {early}")
+                if now < grant._expires_ms:
+                    early = f"{grant._expires_ms - now} ms before its ttl was over"
+                    self.site.broken("locks", f"{hold} lost {hold.grant.name} {early}")
             # A careless holder writes anyway. The token must stop it.
             if stream.random() < STALE_SHARE and not hold.was_lost:
                 hold.was_lost = True
@@ -273,7 +276,7 @@ class Locks(Service):
         if state == GrantState.SUSPENDED and not hold.was_suspended:
             hold.was_suspended = True
             marks.hit("grant_suspended")
-        if grant._limit is not None and stream.random() < EXTENDED_SHARE:
+        if grant.spec.ttl_ms is not None and stream.random() < EXTENDED_SHARE:
             grant.extend()
             marks.hit("grant_extended")
         if hold.uses and not self.site.is_stopped:
@@ -290,7 +293,7 @@ class Locks(Service):
         self._write_guarded(hold, stream, lambda: self._wait_for_next_use(hold, stream))
 
     def _write_guarded(self, hold: Hold, stream: RandomStream, then: Callable[[], None]) -> None:
-        site, name, token = self.site, hold.lock.name, hold.grant._token
+        site, name, token = self.site, hold.grant.name, hold.grant.token
         floor = self._accepted[name]
         is_late = hold.is_released
 
@@ -325,23 +328,23 @@ class Locks(Service):
 
     def _check_holder(self, hold: Hold, stream: RandomStream) -> None:
         """Ask the cluster for the holder. It must agree with a holder that relies on its grant."""
-        site, name = self.site, hold.lock.name
+        site, name = self.site, hold.grant.name
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE and site.are_reads_current:
                 info: LockInfo = task.result
-                if info.token != hold.grant._token:
+                if info.token != hold.grant.token:
                     self._expect_lost(hold, task, f"the cluster answers {info}")
             if not hold.worker.is_ended:
                 self._wait_for_next_use(hold, stream)
 
         site.begin(
-            hold.worker, self.name, f"info of {name}", hold.lock._info_gen(), ended, client=hold.client
+            hold.worker, self.name, f"info of {name}", info_gen(hold.grant.spec), ended, client=hold.client
         )
 
     def _release(self, hold: Hold, stream: RandomStream) -> None:
         site, worker = self.site, hold.worker
-        name, token = hold.lock.name, hold.grant._token
+        name, token = hold.grant.name, hold.grant.token
 
         def ended(task: Task) -> None:
             hold.is_released = task.outcome is Outcome.DONE and task.result and not task.detached
@@ -351,7 +354,7 @@ class Locks(Service):
                 holds.remove(hold)
             worker.outstanding -= 1
             if task.outcome is Outcome.DONE and not task.detached:
-                if task.result or hold.grant._view.state < SessionState.LOST:
+                if task.result or hold.grant.session.state < SessionState.LOST:
                     task.answered({"ok": task.result})
                 else:
                     # The holder's own clock is ahead, so the cluster may still count the lock as held.
@@ -370,7 +373,7 @@ class Locks(Service):
 
         def released(task: Task) -> None:
             if task.outcome is Outcome.DONE and not task.result and not task.detached and was_relied_on:
-                view = hold.grant._view
+                view = hold.grant.session
                 process = worker.process
                 is_valid = view.is_valid(process.clock()) and process.is_up
                 if is_valid and site.are_clocks_bounded:
@@ -383,7 +386,7 @@ class Locks(Service):
             worker,
             self.name,
             f"release of {name}, token {token}",
-            lambda _: hold.lock._release_gen(hold.grant),
+            lambda _: hold.grant.release_gen(),
             released,
             record=("release", name, {"token": token}),
             client=hold.client,
@@ -408,7 +411,7 @@ class Locks(Service):
             if info.token not in self._tokens and info.token <= floor:
                 site.marks.hit("lock_held_by_an_unknown_acquire")
 
-        site.begin(worker, self.name, f"info of {name}", _LockBase(worker.process, name)._info_gen(), ended)
+        site.begin(worker, self.name, f"info of {name}", info_gen(lock_spec(worker.process, name)), ended)
 
     def _read_guarded(self, worker: Worker, stream: RandomStream, key: Key) -> None:
         name = key.name
@@ -457,21 +460,20 @@ class Locks(Service):
         """Check that the lock becomes free: nobody holds it, and the sessions of ended processes expire."""
         site, history = self.site, self.site.history
         limit_ms = 2 * max(timing.session_ttl_ms for timing in site.world.timings) + 5000
-        lock = _LockBase(worker.process, name)
         floor = self._token
         acquire = history.invoke(client, "acquire", name, {"owner": client, "ttl_ns": None}, site.time_ns())
         try:
-            grant = yield from lock._acquire_gen(limit_ms / 1000)
+            grant = yield from acquire_gen(worker.process, name, limit_ms / 1000)
         except LockTimeout:
-            info = yield from lock._info_gen()
+            info = yield from info_gen(lock_spec(worker.process, name))
             owner = self._tokens.get(info.token, "an acquisition that did not succeed")
             site.broken(
                 "lock release",
                 f"{name} is not free {limit_ms} ms after all holders released it: {info}, given to {owner}",
             )
-        token = grant._token
+        token = grant.token
         history.ok(acquire, {"ok": True, "token": token}, site.time_ns())
         self._check_token(token, floor, client, f"acquire of {name} at the end")
         release = history.invoke(client, "release", name, {"token": token}, site.time_ns())
-        was_held = yield from lock._release_gen(grant)
+        was_held = yield from grant.release_gen()
         history.ok(release, {"ok": was_held}, site.time_ns())

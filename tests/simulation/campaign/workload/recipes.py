@@ -8,9 +8,8 @@ from threading import BrokenBarrierError
 from typing import Any, Final
 
 from coordlib.api.core.codec import decode_value
-from coordlib.api.locks.lock import Lock
 from coordlib.api.recipes.barriers import _BarrierBase, _LatchBase, _parties_of
-from coordlib.api.recipes.elections import Election, once_per_gen
+from coordlib.api.recipes.elections import Election, _Campaign, once_per_gen
 from coordlib.api.recipes.groups import _GroupBase
 from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
@@ -116,19 +115,15 @@ class Recipes(Service):
 
     def _election_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         node = self._groups[worker]._node
-        election = Election(node, NAME)
-        lock = Lock(node, election._lock.name)  # without callbacks, which need a thread
-        grant = yield from lock._acquire_gen(2.0)
+        election = Election(node, NAME, "elected")
+        campaign = _Campaign(election._candidate, election._spec, 2.0, None)
+        yield from campaign.acquire_gen()
         try:
-            try:
-                yield from election._announce_gen(grant, "elected")
-                yield Pause(stream.choice((0.01, 0.3)))
-            finally:
-                yield from lock._release_gen(grant)
-            yield Pause(stream.choice((0.1, 2.0)))
-            yield from election._announce_gen(grant, "late")  # like a leader that was paused
+            yield Pause(stream.choice((0.01, 0.3)))
         finally:
-            election._retract()
+            yield from campaign.release_gen()
+        yield Pause(stream.choice((0.1, 2.0)))
+        yield from campaign.proclaim_gen("late")  # like a leader that was paused
 
     def _barrier_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         barrier = _BarrierBase(worker.process, NAME, PARTIES)

@@ -118,7 +118,7 @@ class Task:
     def watched(self, generator: OpGen[Any]) -> OpGen[Any]:
         """Run the same operation, and record its steps."""
         try:
-            step = next(generator)
+            step = self._resume(generator.send, None)
             while True:
                 self.steps += 1
                 if isinstance(step, Request) and step.is_detached:
@@ -129,11 +129,20 @@ class Task:
                     generator.close()
                     raise
                 except BaseException as error:
-                    step = generator.throw(error)
+                    step = self._resume(generator.throw, error)
                 else:
-                    step = generator.send(reply)
+                    step = self._resume(generator.send, reply)
         except StopIteration as stop:
             return stop.value
+
+    def _resume(self, resume: Callable[[Any], Any], value: Any) -> Any:
+        """Run the operation up to its next step, and record the requests that it submits without yielding them."""
+        submitted = self.worker.process._submitted
+        count = len(submitted)
+        try:
+            return resume(value)
+        finally:
+            self.detached += [request for request in list(submitted)[count:] if request.is_detached]
 
     # -- the history -------------------------------------------------------------------------------------------------
 

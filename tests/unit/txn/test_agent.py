@@ -6,6 +6,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.transactions.coordinator import FINISHERS, FORGET_BATCH_MAX, HELPERS, Coordinator
+from coordlib.api.transactions.agent import FINISHERS, FORGET_BATCH_MAX, HELPERS, RecoveryAgent
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.driver import monotonic_ms
@@ -73,19 +74,19 @@ class Log:
 
     def sweep(self, resource: Store) -> None:
         """As the agent does, twice: the first time finds pending branches, the second forgets them."""
-        coordinator = self.cluster._coordinator
-        coordinator._thread = threading.current_thread()  # the test does the agent's work
-        coordinator.resources[resource.name] = resource
-        coordinator.sweep()
+        agent = self.cluster._coordinator.agent
+        agent._thread = threading.current_thread()  # the test does the agent's work
+        agent.resources[resource.name] = resource
+        agent.sweep()
         assert resource.told == []
-        coordinator.sweep()
+        agent.sweep()
         self.flush()
 
     def flush(self) -> None:
         """Until no branch is left to forget."""
-        coordinator = self.cluster._coordinator
-        while coordinator._forgotten or coordinator._is_forgetting:
-            coordinator.flush()
+        agent = self.cluster._coordinator.agent
+        while agent._finished.pending or agent._finished.is_sending:
+            agent._flush()
             self.cluster.map("m").put("k", 1)
 
 
@@ -117,11 +118,11 @@ def test_a_reopened_journal_answers_only_for_its_own_branches(log: Log, tmp_path
     ]
     gtid = log.commit(*[("service:s", name) for name in bquals])
     resource = JournalResource("s", mine, cast(Handler, None))  # the handler has nothing to do
-    coordinator = log.cluster._coordinator
-    coordinator._thread = threading.current_thread()
-    coordinator.resources[resource.name] = resource
-    coordinator.sweep()
-    coordinator.sweep()
+    agent = log.cluster._coordinator.agent
+    agent._thread = threading.current_thread()
+    agent.resources[resource.name] = resource
+    agent.sweep()
+    agent.sweep()
     log.flush()
     assert log.pending(gtid) == bquals[1:]
     mine.close()
@@ -139,8 +140,8 @@ def test_a_resource_is_searched_by_one_thread_at_a_time(log: Log) -> None:
                 met.append(both.wait(0.1))
             return []
 
-    coordinator, orders = log.cluster._coordinator, Searched("orders")
-    threads = [threading.Thread(target=coordinator.search, args=(orders,)) for _ in range(2)]
+    agent, orders = log.cluster._coordinator.agent, Searched("orders")
+    threads = [threading.Thread(target=agent.search, args=(orders,)) for _ in range(2)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -159,27 +160,28 @@ def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
 
 def test_closing_sends_the_last_batch(log: Log) -> None:
     decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
-    coordinator = log.cluster._coordinator
-    coordinator._thread = threading.current_thread()
-    coordinator._forget_at = FOREVER_MS
+    agent = log.cluster._coordinator.agent
+    agent._thread = threading.current_thread()
+    agent._finished._due_ms = FOREVER_MS
     for gtid in decided:
-        coordinator.forget([(gtid, bqual("orders", 1))])
-    coordinator.close(log.cluster._node.run, 5)
+        agent.forget([(gtid, bqual("orders", 1))])
+    agent.close(log.cluster._node.run, 5)
     assert not any(map(log.pending, decided))
 
 
 def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without one, two processes could make the same gtid."""
-    coordinator = log.cluster._coordinator
-    session = coordinator._session
-    found = iter([0, 0, session])
-    monkeypatch.setattr(Coordinator, "_session", property(lambda self: next(found)))
-    gtid, _ = log.cluster._node.run(coordinator.name_gen())
-    assert gtid[6:14] == session.to_bytes(8)
-    monkeypatch.setattr(Coordinator, "_session", 0)
-    coordinator.request_timeout_ms = 0
+    found = iter([0, 0, 7, *[0] * 9])
+    gtids, node = log.cluster._coordinator.gtids, log.cluster._node
+    driver = SimpleNamespace(view=type("View", (), {"session_id": property(lambda self: next(found))})())
+    monkeypatch.setattr(
+        gtids, "_node", SimpleNamespace(driver=driver, clock=node.clock, request_timeout_ms=60_000)
+    )
+    gtid, _ = node.run(gtids.mint_gen())
+    assert gtid[6:14] == (7).to_bytes(8)
+    monkeypatch.setattr(gtids._node, "request_timeout_ms", 0)
     with pytest.raises(NoQuorum, match="no session"):
-        log.cluster._node.run(coordinator.name_gen())
+        node.run(gtids.mint_gen())
 
 
 class Away:
@@ -200,7 +202,7 @@ class Away:
 
 def test_dead_participants_do_not_delay_searches(log: Log) -> None:
     """All threads that deliver decisions wait for dead members. Searches go on."""
-    coordinator = log.cluster._coordinator
+    agent = log.cluster._coordinator.agent
     is_over, was_searched = threading.Event(), threading.Event()
 
     class Searched(Store):
@@ -212,17 +214,17 @@ def test_dead_participants_do_not_delay_searches(log: Log) -> None:
         unfinished = Unfinished(
             join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away(is_over)),)
         )
-        coordinator.finish_later(unfinished)
+        agent.finish_later(unfinished)
     try:
-        coordinator.register(Searched("stock"))
+        agent.register(Searched("stock"))
         assert was_searched.wait(30)
-        assert coordinator.stats()["backlog"] >= LEFT
+        assert agent.stats()["backlog"] >= LEFT
     finally:
         is_over.set()
 
 
 class Offline:
-    """A node without a cluster. The test runs the operations that its coordinator begins."""
+    """A node without a cluster. The test runs the operations that its agent begins."""
 
     request_timeout_ms = 1000
     clock = staticmethod(monotonic_ms)
@@ -231,8 +233,8 @@ class Offline:
         self.begun: list[OpGen[None]] = []
         self.run_in_background = self.begun.append
         self.may_end = threading.Event()
-        self.coordinator = Coordinator(cast(Node, self))
-        self.coordinator._thread = threading.current_thread()  # so that no agent starts
+        self.agent = RecoveryAgent(cast(Node, self))
+        self.agent._thread = threading.current_thread()  # so that no agent starts
 
     def run(self, operation: OpGen[Any]) -> Any:
         """Block for as long as the test wants."""
@@ -241,9 +243,9 @@ class Offline:
         return True
 
     def forget(self, count: int) -> None:
-        self.coordinator._forget_at = FOREVER_MS
+        self.agent._finished._due_ms = FOREVER_MS
         for number in range(count):
-            self.coordinator.forget([(number.to_bytes(16), b"x")])
+            self.agent.forget([(number.to_bytes(16), b"x")])
 
 
 @pytest.fixture
@@ -251,7 +253,7 @@ def offline() -> Iterator[Offline]:
     offline = Offline()
     yield offline
     offline.may_end.set()
-    offline.coordinator.close(offline.run, 5)
+    offline.agent.close(offline.run, 5)
 
 
 def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: Offline) -> None:
@@ -266,7 +268,7 @@ def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: Offline) 
         operation.send(None)
     sent = [cbor.decode(request.body)[1] for request in requests if isinstance(request, Request)]
     assert [len(branches) for branches in sent] == [FORGET_BATCH_MAX, FORGET_BATCH_MAX]
-    assert len(offline.coordinator._forgotten) == 1
+    assert len(offline.agent._finished.pending) == 1
 
 
 def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
@@ -281,33 +283,33 @@ def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
 
 def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit, searches of the resources find the unfinished branches."""
-    monkeypatch.setattr("coordlib.api.transactions.coordinator.UNFINISHED_MAX", 3)
+    monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 3)
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
-        offline.coordinator.finish_later(Unfinished(gtid, True, ()))
-    assert [offline.coordinator.is_live(gtid) for gtid in gtids] == [True, True, True, False]
+        offline.agent.finish_later(Unfinished(gtid, True, ()))
+    assert [offline.agent.is_live(gtid) for gtid in gtids] == [True, True, True, False]
 
 
 def test_a_transaction_is_live_while_anyone_works_on_it(log: Log) -> None:
     """After its initiator gave up, the background still works on it. Searches skip it until then."""
-    coordinator = log.cluster._coordinator
-    gtid, _ = log.cluster._node.run(coordinator.name_gen())
+    agent = log.cluster._coordinator.agent
+    gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())
     may_end = threading.Event()
 
-    coordinator.finish_later(Unfinished(gtid, True, (cast(Participant, Away(may_end)),)))
-    coordinator.ended(gtid)
-    assert coordinator.is_live(gtid)
+    agent.finish_later(Unfinished(gtid, True, (cast(Participant, Away(may_end)),)))
+    agent.ended(gtid)
+    assert agent.is_live(gtid)
     may_end.set()
-    while coordinator.stats()["backlog"]:
+    while agent.stats()["backlog"]:
         log.cluster.map("m").put("k", 1)
-    assert not coordinator.is_live(gtid)
+    assert not agent.is_live(gtid)
 
 
 def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
     """After a restore from a backup, transaction time is behind the horizon. Older transactions could not be decided."""
     horizon_ms = log.now_ms + 600_000
     ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
-    gtid, _ = log.cluster._node.run(log.cluster._coordinator.name_gen())
+    gtid, _ = log.cluster._node.run(log.cluster._coordinator.gtids.mint_gen())
     assert mint_ms_of(gtid) >= horizon_ms
 
 
@@ -322,8 +324,8 @@ def test_a_broken_journal_is_logged_once_and_tried_again(log: Log, caplog: pytes
     """The node itself is well, so nothing else would show it."""
     resource = JournalResource("s", Broken(), cast(Handler, None))
     for _ in range(3):
-        assert not log.cluster._coordinator.search(resource)
+        assert not log.cluster._coordinator.agent.search(resource)
     assert sum("no space left" in message for message in caplog.messages) == 1
-    assert log.cluster._coordinator.search(JournalResource("s", MemoryJournal(), cast(Handler, None)))
-    assert not log.cluster._coordinator.search(resource)
+    assert log.cluster._coordinator.agent.search(JournalResource("s", MemoryJournal(), cast(Handler, None)))
+    assert not log.cluster._coordinator.agent.search(resource)
     assert sum("no space left" in message for message in caplog.messages) == 2

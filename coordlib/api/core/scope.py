@@ -1,0 +1,350 @@
+"""
+The scope of a transaction: which code is inside it, and what that code shares.
+
+A context variable holds a stack with one `TransactionBlock` for each `with cluster.transaction()` that the caller is in.
+Each block points to the `Scope` of its transaction, and a nested block that joins the outer one points to the same scope.
+Tasks and `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
+
+Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task that
+outlives its block stays in the closed scope, instead of falling back to writing directly.
+
+`coordlib.api.transactions` begins and finishes transactions.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar, Token
+from enum import Enum, auto
+from typing import Any, Final, Literal
+
+from coordlib import fork
+from coordlib.api.core.base import Node
+from coordlib.api.core.routing import root_of
+from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.errors import FlavourError, ForkedError, UsageError
+from coordlib.ops.request import Do, OpGen
+from coordlib.txn.participants import next_before_vote
+from coordlib.txn.transaction import Work
+
+__all__ = [
+    "Hook",
+    "Moment",
+    "Scope",
+    "ScopeRole",
+    "TransactionBlock",
+    "current_block",
+    "current_buffer",
+    "current_scope",
+    "innermost_scope",
+]
+
+log = logging.getLogger("coordlib")
+
+THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
+"""Whether a new thread starts with a copy of its creator's context, which Python supports from version 3.14."""
+
+Hook = Callable[[], Any]
+Moment = Literal["before_commit", "on_commit", "on_abort"]
+
+
+class ScopeRole(Enum):
+    """The part that this process plays in a transaction."""
+
+    INITIATOR = auto()  # it began the transaction, and will commit it
+    SERVICE = auto()  # it runs a call of `cluster.service`
+    HTTP_CALLEE = auto()  # it serves a request that carries an exported transaction
+
+
+class Scope:
+    """
+    What all the code in one transaction shares in this process.
+
+    Attributes:
+        work: The transaction's id, deadline and participants.
+        buffer: Its reads and pending writes of the replicated state.
+        is_async: Whether it belongs to an `AsyncCluster`, whose hooks may be coroutines.
+        inner_blocks: The nested blocks that have joined it and are still running.
+        on_inner_error: Called with an exception that leaves a nested block, whose work may be half done.
+        transaction: Returns the public object that began it, or None once the application has dropped that.
+        revision: The revision of its replicated changes, once they are committed.
+    """
+
+    def __init__(
+        self, node: Node, work: Work, buffer: WriteBuffer, role: ScopeRole, *, is_async: bool
+    ) -> None:
+        self.node = node
+        self.work = work
+        self.buffer = buffer
+        self.role = role
+        self.is_async = is_async
+        self.inner_blocks: set[object] = set()
+        self.on_inner_error: Callable[[BaseException], None] = work.doom_after_inner_error
+        self.transaction: Callable[[], object] = lambda: None
+        self.revision = 0
+        self._process = fork.process()
+        self._hooks: dict[Moment, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
+        self._savepoints: _Savepoints | None = None
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child, and the transaction belongs to its parent."""
+        return self._process is not fork.process()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether code can still add work. The scope closes just before the commit or the rollback."""
+        return not self.buffer.is_closed and not self.is_inherited
+
+    def check_active(self) -> None:
+        """Raise `UsageError` unless the scope is open."""
+        if self.is_inherited:
+            raise ForkedError("this transaction belongs to the parent process")
+        if self.buffer.is_closed and self.role is ScopeRole.INITIATOR:
+            raise UsageError(f"the transaction has ended ({self.work.describe_end()}): begin another one")
+        if self.buffer.is_closed:
+            raise UsageError("the call has returned, so it can no longer use its caller's transaction")
+
+    # -- hooks
+
+    def add_hook(self, moment: Moment, hook: Hook) -> None:
+        self.check_active()
+        if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
+            raise UsageError(
+                f"{moment}() takes a function without `yield`, which it calls later; got {hook!r}"
+            )
+        if self.role is ScopeRole.SERVICE:
+            raise UsageError(
+                f"{moment}() is for the application that began the transaction. A service can implement "
+                "coordlib.txn.journal.Handler instead"
+            )
+        if inspect.iscoroutinefunction(hook) and not self.is_async:
+            raise FlavourError(
+                f"a {moment} hook can be an `async def` only in a transaction of an AsyncCluster"
+            )
+        self._hooks[moment].append(hook)
+        if self._savepoints is not None:
+            self._savepoints.note_change()
+
+    @property
+    def has_outcome_hooks(self) -> bool:
+        return bool(self._hooks["on_commit"] or self._hooks["on_abort"])
+
+    def before_commit_gen(self) -> OpGen[None]:
+        """Run the application's last code in the transaction: its hooks and the flushes of ORMs. Each may cause more."""
+        hooks = self._hooks["before_commit"]
+        while True:
+            if hooks:
+                yield from self._call_gen(hooks.pop(0))
+            elif self.work.participants and (
+                step := next_before_vote(self.work.participants, "flush", "seal")
+            ):
+                self.buffer.check_open()  # at the timeout, the database has closed the connection
+                yield step
+            else:
+                break
+            self.buffer.check_open()  # so that the timeout ends a cycle
+        if self.inner_blocks:
+            self.work.doom("an inner block has not ended, so its work may be half done")
+
+    def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:
+        """Call the hooks for an outcome, where None means unknown. Their exceptions are only logged."""
+        if is_committed is None:
+            log.warning(
+                "the hooks of a transaction are not called, because its outcome is not known yet",
+                extra={"event": "transaction.hook-failed"},
+            )
+            return
+        moment: Moment = "on_commit" if is_committed else "on_abort"
+        for hook in self._hooks[moment]:
+            try:
+                yield from self._call_gen(hook)
+            except Exception:
+                log.exception(
+                    "an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"}
+                )
+
+    def _call_gen(self, hook: Hook) -> OpGen[None]:
+        if self.is_async:
+            result = hook()
+            if inspect.isawaitable(result):
+                yield Do(lambda: None, lambda: result)
+            return
+        result = yield Do(hook)  # under `async with` this runs on a thread, because the hook may block
+        if inspect.iscoroutine(result):
+            result.close()
+            raise FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")
+
+    # -- savepoints
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """See `Transaction.savepoint`."""
+        self.buffer.check_open()
+        if self._savepoints is None:
+            self._savepoints = _Savepoints()
+            self.buffer.on_write = self._savepoints.note_change
+        writes, hook_counts = self.buffer.copy_writes(), [len(hooks) for hooks in self._hooks.values()]
+        savepoint = self._savepoints.begin()
+        try:
+            yield
+        except BaseException:
+            self.buffer.restore_writes(writes)
+            for hooks, count in zip(self._hooks.values(), hook_counts, strict=True):
+                del hooks[count:]
+            if savepoint.has_foreign_work:
+                self.work.doom("a savepoint has undone the work of a task that ran beside it")
+            raise
+        finally:
+            self._savepoints.end(savepoint)
+
+
+class _Savepoint:
+    has_foreign_work = False  # whether a task outside of it has changed the transaction since it began
+
+
+_entered_savepoints: ContextVar[Iterable[_Savepoint]] = ContextVar("coordlib_savepoints", default=())
+
+
+class _Savepoints:
+    """The open savepoints of a transaction. It detects when undoing one would also undo the work of another task."""
+
+    def __init__(self) -> None:
+        self._open: set[_Savepoint] = set()
+
+    def begin(self) -> _Savepoint:
+        savepoint = _Savepoint()
+        _entered_savepoints.set(weakref.WeakSet([savepoint, *_entered_savepoints.get()]))
+        self._open.add(savepoint)
+        return savepoint
+
+    def end(self, savepoint: _Savepoint) -> None:
+        self._open.discard(savepoint)
+
+    def note_change(self) -> None:
+        if (
+            current_block.get() is not None
+        ):  # a new thread that uses `tx.map` counts as inside every savepoint
+            for savepoint in self._open.difference(_entered_savepoints.get()):
+                savepoint.has_foreign_work = True
+
+
+# --- the context ------------------------------------------------------------------------------------------
+
+
+class _BlockState(Enum):
+    RUNNING = auto()
+    LEFT = auto()  # copies of its context may still refer to it
+    DROPPED = auto()  # the application dropped the transaction without ending it, and has not been told yet
+
+
+class TransactionBlock:
+    """An entry in the context's stack of transaction blocks. Creating it does not enter it."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope = scope
+        self.outer = _innermost_block()
+        self._state = _BlockState.RUNNING
+        self._thread = threading.current_thread()
+        self._token: Token[TransactionBlock | None] | None = None
+
+    def enter(self) -> None:
+        self._token = current_block.set(self)
+
+    @property
+    def encloses_caller(self) -> bool:
+        """Whether the current context is inside this block's transaction."""
+        block = current_block.get()
+        while block is not None and block.scope is not self.scope:
+            block = block.outer
+        return block is not None
+
+    def leave(self) -> None:
+        """Leave the block. Blocks may be left in any order and from any context, and more than once."""
+        if self._state is _BlockState.DROPPED:
+            return
+        self._state = _BlockState.LEFT
+        block = current_block.get()
+        if block is self:
+            while block is not None and block._state is _BlockState.LEFT:
+                block = block.outer
+            current_block.set(block)
+
+    def drop(self) -> None:
+        """Make the next operation inside this block raise, and leave the block then."""
+        self._state = _BlockState.DROPPED
+
+    def remove_if_stale(self) -> bool:
+        """
+        Remove this block, the innermost one, from a context that should no longer be in it. Return True if it did.
+
+        Raises:
+            UsageError: Its transaction was dropped. The block has been removed.
+        """
+        if THREADS_INHERIT_CONTEXT and self._is_inherited_by_thread():
+            current_block.set(None)
+            return True
+        if self._state is _BlockState.DROPPED:
+            current_block.set(self.outer)
+            raise UsageError(
+                "this thread or task began a transaction, and dropped it without commit() or rollback(). That transaction "
+                "is rolled back, and this call did nothing. Use a `with` block, which always ends its transaction"
+            )
+        if self._state is _BlockState.RUNNING or self._token is None:
+            return False
+        try:
+            # It was left from elsewhere; this succeeds only where it was entered.
+            current_block.reset(self._token)
+        except (ValueError, RuntimeError):
+            return False  # a copy of that context, such as a task that has outlived the block
+        return True
+
+    def _is_inherited_by_thread(self) -> bool:
+        """Return True if the current context is the copy that Python made when it started this thread."""
+        thread = threading.current_thread()
+        context = getattr(thread, "_context", None)
+        if thread is self._thread or context is None:
+            return False
+        _probe.set(mark := object())  # there is no other way to identify the current context
+        return context.get(_probe) is mark
+
+
+current_block: ContextVar[TransactionBlock | None] = ContextVar("coordlib_transaction", default=None)
+"""The innermost block of any cluster object. It may be stale, so use the functions below unless None is all that matters."""
+
+_probe: ContextVar[object] = ContextVar("coordlib_probe")
+
+
+def _innermost_block() -> TransactionBlock | None:
+    while (block := current_block.get()) is not None and block.remove_if_stale():
+        pass
+    return block
+
+
+def innermost_scope() -> Scope | None:
+    """Return the caller's innermost transaction, of any cluster object. Raise `UsageError` once if it was dropped."""
+    block = _innermost_block()
+    return None if block is None else block.scope
+
+
+def current_scope(node: Node) -> Scope | None:
+    """Return the caller's innermost transaction on the cluster object of `node`. Raises as `innermost_scope` does."""
+    block = _innermost_block()
+    while block is not None and block.scope.node is not root_of(node):
+        block = block.outer
+    return None if block is None else block.scope
+
+
+def current_buffer(node: Node) -> WriteBuffer | None:
+    """Return the buffer of `current_scope`, and tie that transaction to the shard of `node`."""
+    scope = current_scope(node)
+    if scope is None:
+        return None
+    scope.buffer.use(node)
+    return scope.buffer

@@ -1,0 +1,404 @@
+"""
+The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
+
+The agent's thread starts when it is first needed. Once a second it hands the work that is due to a pool, so that a database
+that hangs does not delay anything else. The work itself is in `coordlib.txn.recovery`:
+
+* A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
+* A *sweep* finds branches that the log still waits for although they have finished.
+* The log *forgets* a finished branch when it is told to. Until then, the locks of that branch do not pass on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from coordlib.api.core.base import Node
+from coordlib.api.transactions.gtids import GtidSource
+from coordlib.errors import ClusterClosed, CoordError, FatalError, ForkedError, StorageFailed, UsageError
+from coordlib.machine.transactions import Transactions
+from coordlib.ops.pool import WorkerPool, join
+from coordlib.ops.request import FOREVER_MS, OpGen, Request
+from coordlib.txn.branches import Resource
+from coordlib.txn.commit import CommitContext, Unfinished
+from coordlib.txn.gtid import mint_ms_of, text_of
+from coordlib.txn.journal import JournalResource
+from coordlib.txn.outcomes import ALL_HIGHEST
+from coordlib.txn.participants import abandon_branches
+from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
+from coordlib.txn.service_branches import ServiceBranches
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["RecoveryAgent"]
+
+log = logging.getLogger("coordlib")
+
+POLL_SECONDS: Final = 1.0
+
+SEARCH_EVERY_MS: Final = 5_000
+"""Only a search may find the branch of a dead process. That must happen within 10 s, even if it takes two searches."""
+
+SEARCH_AGAIN_MS: Final = 2_000
+"""The interval for a resource that has branches in doubt, or that could not be reached."""
+
+FORGET_BATCH_MAX: Final = 512
+FORGET_EVERY_MS: Final = 500
+
+UNFINISHED_MAX: Final = 10_000
+"""The number of transactions that may wait to be finished. Searches find the others later."""
+
+HELPERS: Final = 8
+FINISHERS: Final = 8
+
+
+def _log_failure(error: BaseException) -> None:
+    if isinstance(error, ClusterClosed | ForkedError | FatalError):
+        return  # other processes with the same resources will finish the work
+    if isinstance(error, CoordError):
+        log.warning("transactions: %s", error, extra={"event": "transaction.agent"})
+    else:
+        log.error("transactions: a bug", exc_info=error, extra={"event": "transaction.bug"})
+
+
+class _FinishedBranches:
+    """
+    The branches that the log may forget. They are sent in batches, because each command costs as much as a decision.
+
+    If this process dies with a batch, or cannot send it, the sweeps of other processes find those branches.
+    """
+
+    def __init__(self, node: Node, count: Callable[[str], None]) -> None:
+        self.pending: list[tuple[bytes, bytes]] = []
+        self.is_sending = False
+        self._node = node
+        self._count = count
+        self._lock = threading.RLock()
+        self._due_ms = 0
+
+    def add(self, branches: Sequence[tuple[bytes, bytes]]) -> bool:
+        """Queue branches, and return True if it is time to `flush`."""
+        with self._lock:
+            self.pending += branches
+            return len(self.pending) >= FORGET_BATCH_MAX or self._node.clock() >= self._due_ms
+
+    def flush(self) -> None:
+        """Start sending the queued branches in the background."""
+        with self._lock:
+            if self.is_sending or not self.pending:
+                return
+            self._due_ms = self._node.clock() + FORGET_EVERY_MS
+            try:
+                self.is_sending = True
+                self._node.run_in_background(self.send_gen(FOREVER_MS))
+            except BaseException as error:
+                self.is_sending = False
+                if not isinstance(error, ClusterClosed):  # in that case, `RecoveryAgent.close` sends them
+                    raise
+
+    def send_gen(self, deadline_ms: int) -> OpGen[None]:
+        has_more = True
+        while has_more:
+            with self._lock:
+                batch = self.pending[:FORGET_BATCH_MAX]
+                del self.pending[:FORGET_BATCH_MAX]
+            try:
+                if batch:
+                    yield Request(
+                        RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST
+                    )
+                    self._count("log_entries_lazy")
+                has_more = len(self.pending) >= FORGET_BATCH_MAX
+            except CoordError:
+                has_more = False  # the session or the node has ended
+        self.is_sending = False
+
+
+class _SearchState:
+    """What the agent remembers about the searches of one resource."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()  # so that an older search cannot overwrite the result of a newer one
+        self.due_ms = 0
+        self.in_doubt: tuple[InDoubt, ...] = ()
+        self.error = ""
+
+
+class RecoveryAgent:
+    """
+    The agent of one process. It implements `coordlib.txn.recovery.Recovery`. Thread-safe.
+
+    Attributes:
+        resources: The registered resources, by name.
+        service_branches: This process's work for the transactions of other applications, if it has any.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.clock = node.clock
+        self.request_timeout_ms = node.request_timeout_ms
+        self.context = CommitContext(node.clock, self.finish_later, self.forget, {})
+        self.gtids = GtidSource(node, self)
+        self.resources: dict[str, Resource] = {}
+        self.service_branches: ServiceBranches | None = None
+        self._node = node
+        self._lock = threading.RLock()
+        self._running: set[bytes] = set()  # gtids that their initiator is still working on
+        self._unfinished: set[bytes] = set()  # gtids that `finish_later` is working on
+        self._finished = _FinishedBranches(node, self.count)
+        self._searches: dict[str, _SearchState] = {}
+        self._sweep_due_ms = 0
+        # The branches that were pending at the last sweep.
+        self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
+        self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
+        # A separate pool, because waiting for a dead participant can take a minute and a half.
+        self._finishers = WorkerPool("coordlib-transactions-finish", FINISHERS, on_error=_log_failure)
+        self._tasks: set[asyncio.Task[None]] = set()  # event loops keep only weak references
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._is_closed = False
+
+    # -- resources
+
+    def register(self, resource: Resource) -> None:
+        """Search a resource from now on. Raise `UsageError` if another one has its name."""
+        with self._lock:
+            if self.resources.setdefault(resource.name, resource) is not resource:
+                raise UsageError(f"another resource named {resource.name!r} is already registered here")
+            self._search_state(resource).due_ms = 0
+        self.start()
+
+    def check_registered(self, resource: Any) -> None:
+        """Raise `UsageError` unless the resource is registered, because nothing would recover its branches."""
+        name = getattr(resource, "name", "")
+        if self.resources.get(name) is not resource:
+            self._node.register_now(resource)
+        if self.resources.get(name) is not resource:
+            raise UsageError(
+                f"{resource!r} is not registered: pass it to cluster.resource(...) first, so that recovery finds its branches"
+            )
+
+    # -- transactions
+
+    def began(self, gtid: bytes) -> None:
+        """Make searches skip this transaction until `ended` is called."""
+        self._running.add(gtid)
+
+    def ended(self, gtid: bytes) -> None:
+        self._running.discard(gtid)
+
+    def is_live(self, gtid: bytes) -> bool:
+        if gtid in self._running or gtid in self._unfinished:
+            return True
+        return self.service_branches is not None and self.service_branches.is_live(gtid)
+
+    @property
+    def process_name(self) -> str:
+        return f"session {self._node.driver.view.session_id}"
+
+    def count(self, name: str, number: int = 1) -> None:
+        self.context.count(name, number)
+
+    def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
+        if self._finished.add(branches):
+            self._flush()
+        elif self._thread is None:
+            self.start()
+
+    def _flush(self) -> None:
+        if not self._is_closed:
+            self._finished.flush()
+
+    def finish_later(self, unfinished: Unfinished) -> None:
+        """Finish a transaction in the background, unless that is already happening."""
+        gtid = unfinished.gtid
+        if self._is_closed or self._finishers.backlog >= UNFINISHED_MAX or gtid in self._unfinished:
+            return
+        try:
+            self._unfinished.add(gtid)
+            abandon_branches(unfinished.participants)
+            self._finishers.submit(partial(self._finish, unfinished))
+        except BaseException:
+            self._unfinished.discard(gtid)
+            raise
+
+    def _finish(self, unfinished: Unfinished) -> None:
+        try:
+            if not self._node.run(complete_gen(unfinished, self)):
+                log.warning(
+                    "transaction %s could not be finished everywhere; searches of the resources will find the rest",
+                    text_of(unfinished.gtid),
+                    extra={"event": "transaction.left"},
+                )
+        finally:
+            self._unfinished.discard(unfinished.gtid)
+            self._flush()  # a lock may be waiting for its branches
+
+    def stats(self) -> dict[str, Any]:
+        """Return the counters of this process's transactions, and the number that it knows to be in doubt."""
+        waiting = {doubt.branch.gtid for search in list(self._searches.values()) for doubt in search.in_doubt}
+        if self.service_branches is not None:
+            waiting.update(self.service_branches.prepared())
+        oldest_ms = min(map(mint_ms_of, waiting), default=0)
+        return {
+            "live": len(self._running | self._unfinished),
+            "backlog": self._helpers.backlog + self._finishers.backlog,
+            "in_doubt": len(waiting),
+            "in_doubt_oldest_ms": max(0, self.gtids.estimate_ms() - oldest_ms) if waiting else 0,
+            "counters": dict(sorted(self.context.counters.copy().items())),
+        }
+
+    # -- running things in the background; these methods neither block nor raise
+
+    def call_later(self, function: Callable[[], None]) -> None:
+        self._helpers.submit(function)
+
+    def run_later(self, operation: OpGen[None], loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Run an operation in a task of `loop`, or on a thread if there is no such loop any more."""
+        if loop is not None:
+            with suppress(RuntimeError):
+                loop.call_soon_threadsafe(self._start_task, operation)
+                return
+        self._helpers.submit(partial(self._node.run, operation))
+
+    def _start_task(self, operation: OpGen[None]) -> None:
+        task = asyncio.create_task(self._node.arun(operation))
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+
+    def _task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log_failure(error)
+
+    # -- the thread
+
+    def start(self) -> None:
+        """Start the agent's thread, or wake it."""
+        with self._lock:
+            if self._thread is None and not self._is_closed:
+                self._thread = threading.Thread(target=self._work, name="coordlib-transactions", daemon=True)
+                self._thread.start()
+        self._wake.put(None)
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Stop the agent. Other processes with the same resources finish what remains."""
+        deadline_ms = self.clock() + round(timeout_seconds * 1000)
+        with self._lock:
+            self._is_closed = True
+            thread, self._thread = self._thread, None
+        self._wake.put(None)
+        for pool in (self._helpers, self._finishers):
+            pool.close(max(0, deadline_ms - self.clock()) / 1000)
+        if thread is not None:
+            join(thread, max(0, deadline_ms - self.clock()) / 1000)
+        if self._finished.pending and self.clock() < deadline_ms:
+            try:
+                run(self._finished.send_gen(deadline_ms))
+            except CoordError as error:
+                log.info("%s", error, extra={"event": "transaction.agent"})
+
+    def _work(self) -> None:
+        while not self._is_closed:
+            self._flush()
+            if self.service_branches is not None:
+                for branch in self.service_branches.due():
+                    self.run_later(self.service_branches.inquire_gen(branch))
+            for resource in list(self.resources.values()):
+                search = self._search_state(resource)
+                if search.due_ms <= self.clock():
+                    search.due_ms = FOREVER_MS  # until this search has ended
+                    self.call_later(partial(self._search_and_reschedule, resource))
+            if self.resources and self._sweep_due_ms <= self.clock():
+                self._sweep_due_ms = FOREVER_MS
+                self.call_later(self._sweep_and_reschedule)
+            with suppress(queue.Empty):
+                self._wake.get(timeout=POLL_SECONDS)
+
+    def _search_and_reschedule(self, resource: Resource) -> None:
+        is_settled = False
+        try:
+            is_settled = self.search(resource)
+        finally:
+            self._search_state(resource).due_ms = self.clock() + (
+                SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
+            )
+
+    def _sweep_and_reschedule(self) -> None:
+        try:
+            self.sweep()
+        finally:
+            self._sweep_due_ms = self.clock() + SEARCH_EVERY_MS
+
+    # -- searches and sweeps
+
+    def sweep(self) -> None:
+        """Forget the branches that have finished, if they were already pending at the previous sweep."""
+        self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
+
+    def recover(self) -> None:
+        """Search every resource now. Raises as `search` does."""
+        for resource in list(self.resources.values()):
+            if not self._is_closed:
+                self.search(resource)
+
+    def search(self, resource: Resource) -> bool:
+        """
+        Finish the prepared branches in one resource. Return True if none remains in doubt.
+
+        Raises:
+            ClusterClosed, FatalError: The node has stopped. Other errors are only logged.
+        """
+        search = self._search_state(resource)
+        with search.lock:
+            try:
+                if isinstance(resource, JournalResource):
+                    resource.deliver_outcomes()
+                in_doubt = self._node.run(recover_gen(resource, self)).in_doubt
+            except Exception as error:
+                is_of_journal = isinstance(resource, JournalResource) and isinstance(error, StorageFailed)
+                if isinstance(error, ClusterClosed | ForkedError | FatalError) and not is_of_journal:
+                    raise
+                _log_search(resource, search, str(error) or type(error).__name__)
+                return False
+            _log_search(resource, search, "")
+            if in_doubt:
+                self._node.run(self.gtids.ensure_time_gen())  # for their age in `stats`
+            _log_in_doubt(resource, search.in_doubt, in_doubt)
+            search.in_doubt = in_doubt
+            return not in_doubt
+
+    def _search_state(self, resource: Resource) -> _SearchState:
+        return self._searches.setdefault(resource.name, _SearchState())
+
+
+def _log_search(resource: Resource, search: _SearchState, error: str) -> None:
+    """Log the result of a search if it differs from the previous one."""
+    if error == search.error:
+        return
+    search.error, extra = error, {"event": "transaction.search"}
+    if error:
+        message = "resource %r could not be searched, which is retried in the background: %s"
+        log.warning(message, resource.name, error, extra=extra)
+    else:
+        log.info("resource %r can be searched again", resource.name, extra=extra)
+
+
+def _log_in_doubt(resource: Resource, before: Sequence[InDoubt], now: Sequence[InDoubt]) -> None:
+    """Warn about branches that two searches in a row have found. Under load, a single one finds some that are just voting."""
+    seen = {doubt.branch for doubt in before}
+    for doubt in now:
+        if doubt.branch in seen:
+            log.warning(
+                "transaction %s is in doubt in %r, as branch %s: %s",
+                text_of(doubt.branch.gtid),
+                resource.name,
+                doubt.branch.bqual.hex(),
+                doubt.why,
+                extra={"event": "transaction.in-doubt"},
+            )

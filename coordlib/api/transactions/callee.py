@@ -1,0 +1,171 @@
+"""
+Finishing a transaction that another application began: the callee votes, and the initiator decides.
+
+A callee's work is a `ServiceBranch`, whichever way the call arrived. The two kinds differ only in when they vote. A service may
+be called several times, and votes later, when the initiator asks it. An HTTP callee serves one request, and sends its vote
+with the response. `coordlib.txn.service_branches` prepares both, and commits or rolls them back when the outcome is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Final
+
+from coordlib.api.core.base import Node
+from coordlib.api.core.routing import sender
+from coordlib.api.core.scope import Scope, ScopeRole, current_block
+from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.locks.lock import enter_keeper
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.initiator import TIMEOUT_MS_MAX
+from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.ops.request import OpGen, run
+from coordlib.ops.tasks import arun, wait_in_loop
+from coordlib.txn.exports import LISTENERS, Listener
+from coordlib.txn.participants import next_before_vote
+from coordlib.txn.service import ServiceReply, Status, text_of_error
+from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+
+__all__ = ["HttpCallee", "ServiceCallee"]
+
+log = logging.getLogger("coordlib")
+
+_NO_CHANGES: Final = (
+    "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database or "
+    "in the journal"
+)
+
+
+class _Callee:
+    """The scope and the locks of one call. Maps are read-only, because changes would have to travel back to the initiator."""
+
+    owns_scope = True
+
+    def __init__(self, node: Node, branch: ServiceBranch, role: ScopeRole, *, is_async: bool) -> None:
+        buffer = WriteBuffer(node, is_read_only=True, expires_ms=branch.expires_ms, why_read_only=_NO_CHANGES)
+        self.scope = Scope(node, branch, buffer, role, is_async=is_async)
+        self._node = node
+        self._branch = branch
+        # The locks belong to the branch, so they outlast this call and are released when the branch ends.
+        locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
+        self._locks = branch.locks = locks
+        enter_keeper(locks)
+
+
+class ServiceCallee(_Callee):
+    """The finisher of one call of a hosted service. It leaves the branch open for further calls and for the vote."""
+
+    def __init__(self, node: Node, branch: ServiceBranch) -> None:
+        super().__init__(node, branch, ScopeRole.SERVICE, is_async=False)
+
+    def flush_gen(self) -> OpGen[None]:
+        branch = self._branch
+        while self._node.clock() < branch.expires_ms and (
+            flush := next_before_vote(branch.participants, "flush")
+        ):
+            yield flush
+
+    def finish_gen(self) -> OpGen[None]:
+        yield from ()
+
+    def fail_gen(self, error: BaseException) -> OpGen[None]:
+        yield from ()  # `ServiceBranches` receives the error, and dooms the branch
+
+    def abandon(self) -> None:
+        """Do nothing: the branch is rolled back when the initiator aborts, or at its timeout."""
+
+
+class HttpCallee(_Callee):
+    """
+    The finisher of a request that carries an exported transaction. It prepares the branch and votes.
+
+    Args:
+        send_vote: Receives the vote, at the end of the block.
+        loop: The event loop for the hooks of an `AsyncCluster`.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        branches: ServiceBranches,
+        branch: ServiceBranch,
+        send_vote: Callable[[ServiceReply], None],
+        loop: asyncio.AbstractEventLoop | None,
+    ) -> None:
+        super().__init__(node, branch, ScopeRole.HTTP_CALLEE, is_async=loop is not None)
+        self.scope.on_inner_error = self.fail
+        self._branches = branches
+        self._send_vote = send_vote
+        self._loop = loop
+        self._driver = sender(node)
+        self._coordinator = node.component(Coordinator)
+        self._failure = ""  # why the request has failed; it may still vote read-only if it wrote nothing
+        self._is_voting = False
+        if LISTENERS.name not in self._coordinator.agent.resources:
+            self._coordinator.agent.register(LISTENERS)
+        branches.add(branch)
+
+    def fail(self, why: BaseException | str) -> None:
+        """See `CalleeTransaction.fail`."""
+        if isinstance(why, BaseException):
+            self._branch.has_conflict |= self._coordinator.is_conflict(why)
+            why = f"{type(why).__name__}: {text_of_error(why)}"
+        self._failure = self._failure or why or "it failed"
+
+    def flush_gen(self) -> OpGen[None]:
+        if self._failure:
+            return
+        try:
+            yield from self.scope.before_commit_gen()
+            self.scope.buffer.check_open()
+        except Exception as error:
+            self.fail(error)
+            self._branch.doom(self._failure)  # a flush may have stopped halfway
+            raise
+        if self._locks.collect() or self.scope.has_outcome_hooks:
+            # Locks and hooks wait for the outcome, which only a branch that votes yes is told.
+            self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag)))
+
+    def finish_gen(self) -> OpGen[None]:
+        return self._node.measured(self._vote_gen())
+
+    def fail_gen(self, error: BaseException) -> OpGen[None]:
+        if not self._is_voting:
+            self.fail(error)
+            if not isinstance(error, Exception):
+                self._branch.doom(self._failure)  # it was interrupted, so it must not prepare
+            yield from self.finish_gen()
+
+    def _vote_gen(self) -> OpGen[None]:
+        self._is_voting = True
+        if self.scope.has_outcome_hooks:
+            context = copy_context()
+            context.run(current_block.set, None)
+            self._branch.on_outcome = partial(self._call_hooks, context)
+        vote = yield from self._branches.vote_gen(self._branch, self._failure)
+        self._send_vote(vote)
+        if vote.status != Status.VOTED:
+            yield from self.scope.outcome_hooks_gen(is_committed=False)
+
+    def _call_hooks(self, context: Context, is_committed: bool | None) -> None:
+        """Call the hooks in the request's context when the outcome arrives. This runs on a background thread."""
+        hooks = self.scope.outcome_hooks_gen(is_committed)
+        if self._loop is None:
+            context.run(run, self._driver, hooks)
+            return
+        try:
+            context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TIMEOUT_MS_MAX / 1000)
+        except (RuntimeError, TimeoutError) as error:
+            log.warning(
+                "the hooks of a joined transaction did not run: %r",
+                error,
+                extra={"event": "transaction.hook-failed"},
+            )
+
+    def abandon(self) -> None:
+        if not self._is_voting:
+            self._branches.give_up(self._branch)

@@ -1,0 +1,76 @@
+"""Global transaction ids, and this process's estimate of transaction time. `coordlib.txn.gtid` defines both."""
+
+from __future__ import annotations
+
+import threading
+from typing import Final
+
+from coordlib.api.core.base import Node
+from coordlib.errors import NoQuorum
+from coordlib.ops.request import OpGen, Pause
+from coordlib.txn.gtid import GtidMinter
+from coordlib.txn.recovery import Recovery, time_gen
+
+__all__ = ["GtidSource"]
+
+SESSION_POLL_SECONDS: Final = 0.02
+
+
+class GtidSource:
+    """
+    Mints gtids. Thread-safe.
+
+    Transaction time pauses while the cluster is down, so the estimate is refreshed in each new session, and after a refusal.
+    The generators raise `NoQuorum` if the cluster does not answer in time.
+    """
+
+    def __init__(self, node: Node, recovery: Recovery) -> None:
+        self._node = node
+        self._recovery = recovery
+        self._lock = threading.RLock()
+        self._minter = GtidMinter()
+        self._offset_ms = 0  # transaction time minus the local clock
+        self._horizon_ms = 0  # older transactions can no longer be decided
+        self._synchronised_session = 0  # the session in which those two were read, or 0
+
+    def mint_gen(self) -> OpGen[tuple[bytes, int]]:
+        """Return a new gtid and the estimated transaction time."""
+        session = yield from self.session_gen()
+        if self._synchronised_session != session:
+            yield from self._synchronise_gen(session)
+        now_ms = self.estimate_ms()
+        with self._lock:
+            return self._minter.mint(max(now_ms, self._horizon_ms), session), now_ms
+
+    def session_gen(self) -> OpGen[int]:
+        """Wait until this process has a session, and return its id, which makes gtids unique."""
+        deadline_ms = self._node.clock() + self._node.request_timeout_ms
+        while not (session := self._node.driver.view.session_id):
+            if self._node.clock() >= deadline_ms:
+                raise NoQuorum("this process has no session in the cluster at the moment; nothing was begun")
+            yield Pause(SESSION_POLL_SECONDS)
+        return session
+
+    def time_until_gen(self, session: int, deadline_ms: int, expected_ms: int) -> OpGen[int]:
+        """Return the time until a deadline in transaction time, refreshing the estimate if it is well below `expected_ms`."""
+        if self._synchronised_session != session or deadline_ms - self.estimate_ms() < expected_ms * 0.9:
+            yield from self._synchronise_gen(session)
+        return deadline_ms - self.estimate_ms()
+
+    def ensure_time_gen(self) -> OpGen[None]:
+        """Read transaction time unless there is an estimate."""
+        if not self._synchronised_session:
+            yield from self._synchronise_gen(self._node.driver.view.session_id)
+
+    def doubt_time(self) -> None:
+        """Refresh the estimate before the next transaction, because a wrong one may have caused a refusal."""
+        self._synchronised_session = 0
+
+    def estimate_ms(self) -> int:
+        """Return the estimated transaction time, or 0 if it has never been read."""
+        return self._offset_ms and self._offset_ms + self._node.clock()
+
+    def _synchronise_gen(self, session: int) -> OpGen[None]:
+        now_ms, _, self._horizon_ms = yield from time_gen(self._recovery)
+        # The reply took time to arrive, so the estimate is slightly behind and never ahead.
+        self._offset_ms, self._synchronised_session = now_ms - self._node.clock(), session

@@ -1,0 +1,213 @@
+"""Beginning a transaction, and finishing it as its initiator: with a commit or a rollback."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final, NamedTuple, TypedDict
+
+from coordlib.api.core.base import Node, ask_gen, ensure_running
+from coordlib.api.core.routing import count_gen, once_routable
+from coordlib.api.core.scope import Scope, ScopeRole, current_scope, innermost_scope
+from coordlib.api.core.turns import Turn
+from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.locks.lock import enter_keeper
+from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.lifecycle import NestedBlock
+from coordlib.api.transactions.locks import LockHistory, TransactionLocks
+from coordlib.config import milliseconds
+from coordlib.errors import (
+    ConditionFailed,
+    CoordError,
+    TransactionAborted,
+    TransactionOutcomeUnknown,
+    UsageError,
+)
+from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
+from coordlib.ops.request import OpGen
+from coordlib.txn.branches import BranchFailed
+from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
+from coordlib.txn.outcomes import ALL_OUTCOMES
+from coordlib.txn.transaction import State, TransactionRecord
+from coordlib.wire.messages import RequestKind
+
+__all__ = [
+    "TIMEOUT_MS_MAX",
+    "Options",
+    "TransactionInitiator",
+    "TransactionOptions",
+    "join_or_begin",
+    "outcome_gen",
+]
+
+log = logging.getLogger("coordlib")
+
+TIMEOUT_MS_MAX: Final = 600_000
+
+
+class TransactionOptions(TypedDict, total=False):
+    """
+    The options of `Cluster.transaction` and `Cluster.transactional`.
+
+    Attributes:
+        timeout: The number of seconds after which an undecided transaction is aborted: 5 by default, and at most 600. For a
+            decorated function it covers all runs.
+        read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or services.
+        propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
+            ("requires_new").
+    """
+
+    timeout: float
+    read_only: bool
+    propagation: str
+
+
+class Options(NamedTuple):
+    """`TransactionOptions` after validation."""
+
+    timeout_ms: int
+    is_read_only: bool
+    requires_new: bool
+
+    @classmethod
+    def of(
+        cls, /, timeout: float = 5.0, read_only: bool = False, propagation: str = "join", **unknown: object
+    ) -> Options:
+        """Validate the application's options. Raise `UsageError` if one is unknown or has an invalid value."""
+        if unknown:
+            raise UsageError(
+                f"a transaction has no option {min(unknown)!r}; its options are timeout, read_only and propagation"
+            )
+        if propagation not in ("join", "requires_new"):
+            raise UsageError(f"propagation must be 'join' or 'requires_new'; got {propagation!r}")
+        timeout_ms = milliseconds(timeout, "timeout", low=1, high=TIMEOUT_MS_MAX)
+        return cls(timeout_ms, bool(read_only), propagation == "requires_new")
+
+
+def join_or_begin(
+    node: Node,
+    options: Options,
+    *,
+    is_async: bool,
+    turn: Turn | None = None,
+    history: LockHistory | None = None,
+) -> NestedBlock | TransactionInitiator:
+    """Join the transaction that the caller is in, or begin a new one. `turn` and `history` come from a decorated function."""
+    if not options.requires_new and (innermost := innermost_scope()) is not None:
+        outer = current_scope(node)
+        if outer is not None and not outer.is_inherited:
+            return NestedBlock(outer)
+        if innermost.role is ScopeRole.HTTP_CALLEE and innermost.is_open:
+            raise UsageError(
+                "this request is part of its caller's transaction, which another cluster object has joined. A transaction of "
+                "this one would commit independently: use the cluster object of the middleware, or "
+                "propagation='requires_new'"
+            )
+    return TransactionInitiator(node, options, is_async=is_async, turn=turn, history=history)
+
+
+class TransactionInitiator:
+    """The finisher of a transaction that this process has begun. See `Finisher` for the methods."""
+
+    owns_scope = True
+
+    def __init__(
+        self, node: Node, options: Options, *, is_async: bool, turn: Turn | None, history: LockHistory | None
+    ) -> None:
+        expires_ms = node.clock() + options.timeout_ms
+        buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, turn=turn)
+        # It gets a gtid only when a database or a service takes part: see `Coordinator.name_gen`.
+        self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
+        self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
+        self.locks = TransactionLocks(node, self.record, history)
+        self._node = node
+        self._turn = turn
+        self._coordinator = node.component(Coordinator)
+        self._is_concluded = False
+        enter_keeper(self.locks)
+
+    def flush_gen(self) -> OpGen[None]:
+        ensure_running(self._node)  # the cluster object may have been closed during the block
+        return self.scope.before_commit_gen()
+
+    def finish_gen(self) -> OpGen[None]:
+        yield from self._node.measured(self._commit_gen())
+        yield from self._conclude_gen()
+
+    def _commit_gen(self) -> OpGen[None]:
+        record, buffer = self.record, self.scope.buffer
+        record.change = buffer.change(has_branches=bool(record.participants))
+        record.locks = self.locks.collect(buffer.shard)
+        try:
+            result = yield from once_routable(buffer.shard, commit_gen(record, self._coordinator.context))
+        except TransactionOutcomeUnknown:
+            self._coordinator.gtids.doubt_time()
+            raise
+        except TransactionAborted as error:
+            if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
+                self._coordinator.gtids.doubt_time()
+            if isinstance(error.__cause__, BranchFailed) and (own_error := error.__cause__.for_caller):
+                raise own_error from own_error.__cause__  # what the ORM's own commit would have raised
+            raise
+        self.scope.revision = result.revision
+        # Let this process's sequential maps catch up, so that it reads its own writes.
+        yield from reach_writes_gen(
+            buffer.shard, [write[1] for write in record.change.writes], result.revision
+        )
+
+    def fail_gen(self, error: BaseException) -> OpGen[None]:
+        if self.record.state is State.ACTIVE:
+            yield from self._node.measured(self._roll_back_gen())
+        elif self.record.state is State.COMMITTED:
+            # Not every participant has been told yet.
+            leave_to_recovery(self.record, self._coordinator.context)
+        yield from self._conclude_gen()
+
+    def _roll_back_gen(self) -> OpGen[None]:
+        self._coordinator.context.count("rolled_back")
+        try:
+            yield from abort_gen(self.record, self._coordinator.context)
+        except CoordError as failure:  # it must not hide the exception that caused the rollback
+            log.warning("a rollback failed: %s", failure, extra={"event": "transaction.rollback-failed"})
+
+    def _conclude_gen(self) -> OpGen[None]:
+        """Release the locks, and then call the hooks, which may need those locks."""
+        if self._is_concluded:
+            return
+        if self.record.gtid:
+            self._coordinator.agent.ended(self.record.gtid)
+        yield from self.locks.release_gen()
+        self._is_concluded = True
+        is_committed = None if self.record.outcome is None else self.record.outcome is State.COMMITTED
+        if is_committed is not None:
+            self._node.count_transaction(is_committed=is_committed)
+        if self.scope.has_outcome_hooks:
+            if self._turn is not None:
+                self._turn.end()  # a hook may be slow, or may need the turn itself
+            yield from self.scope.outcome_hooks_gen(is_committed)
+
+    def abandon(self) -> None:
+        if not self._is_concluded:
+            leave_to_recovery(self.record, self._coordinator.context)
+            self._coordinator.agent.ended(self.record.gtid)
+            self.locks.abandon()
+
+
+_OUTCOMES: Final = {
+    TxStatus.NONE: "none",
+    TxStatus.COMMITTED: "committed",
+    TxStatus.ABORTED: "aborted",
+    TxStatus.UNKNOWN: "unknown",
+}
+
+
+def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
+    """Look up the recorded outcome of a transaction, without deciding it. See `Cluster.outcome`."""
+    if type(gtid) is not bytes or len(gtid) != 16:
+        raise UsageError(
+            f"a gtid is 16 bytes; got {gtid!r}. Log messages show it as 32 digits, which bytes.fromhex() converts. A "
+            "transaction without a database or a service has no gtid"
+        )
+    yield from count_gen(node)
+    status, *_ = yield from ask_gen(node, RequestKind.QUERY, Transactions.state.encode(gtid), to=ALL_OUTCOMES)
+    return _OUTCOMES[TxStatus(status)]

@@ -1,0 +1,262 @@
+"""
+The life cycle of a transaction block, which is the same for an initiator, a callee and a nested block.
+
+::
+
+    NEW ──▶ IN_BLOCK (`with`) or BEGUN (`begin()`) ──▶ ENDING ──▶ ENDED
+
+`Lifecycle.end_gen` is the only way from a running block to its end. What happens there depends on the `Finisher`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import weakref
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Protocol
+
+from coordlib.api.core.routing import sender
+from coordlib.api.core.scope import Scope, TransactionBlock
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.errors import UsageError
+from coordlib.ops.request import OpGen, RequestDriver
+from coordlib.txn.participants import abandon_branches
+
+__all__ = ["Finisher", "Lifecycle", "NestedBlock"]
+
+log = logging.getLogger("coordlib")
+
+
+class Finisher(Protocol):
+    """
+    A way to finish a transaction block.
+
+    Attributes:
+        owns_scope: Whether the scope closes when the block ends. A nested block only shares the scope.
+    """
+
+    scope: Scope
+    owns_scope: bool
+
+    def flush_gen(self) -> OpGen[None]:
+        """Run the last code inside a block that has succeeded, such as `before_commit` hooks."""
+
+    def finish_gen(self) -> OpGen[None]:
+        """Commit or vote. The caller has left the block."""
+
+    def fail_gen(self, error: BaseException) -> OpGen[None]:
+        """Do whatever remains after an error in the block, in `flush_gen` or in `finish_gen`."""
+
+    def abandon(self) -> None:
+        """Leave whatever remains to the background, without waiting or raising. This may be called at any point."""
+
+
+class NestedBlock:
+    """The finisher of a block that has joined an outer transaction, which commits or aborts its work."""
+
+    owns_scope = False
+
+    def __init__(self, scope: Scope) -> None:
+        scope.buffer.check_open()
+        self.scope = scope
+        scope.inner_blocks.add(self)
+
+    def flush_gen(self) -> OpGen[None]:
+        self.scope.buffer.check_open()
+        yield from ()
+
+    def finish_gen(self) -> OpGen[None]:
+        self.scope.inner_blocks.discard(self)
+        yield from ()
+
+    def fail_gen(self, error: BaseException) -> OpGen[None]:
+        self._fail(error)
+        yield from ()
+
+    def abandon(self) -> None:
+        self._fail(UsageError("the block did not reach its end"))
+
+    def _fail(self, error: BaseException) -> None:
+        if self in self.scope.inner_blocks and self.scope.is_open:
+            self.scope.on_inner_error(error)
+        self.scope.inner_blocks.discard(self)
+
+
+class _Phase(Enum):
+    NEW = auto()
+    IN_BLOCK = auto()  # a `with` statement will end it
+    BEGUN = auto()  # `commit()` or `rollback()` will end it
+    ENDING = auto()
+    ENDED = auto()
+
+
+class Lifecycle:
+    """
+    The state machine of one transaction block.
+
+    Args:
+        open_finisher: Begins or joins a transaction. It is called in the context of the block.
+    """
+
+    _finisher: Finisher
+    _block: TransactionBlock
+    _finalizer: weakref.finalize[[], object]
+    driver: RequestDriver  # runs `end_gen`, even if the cluster object has been closed in the meantime
+
+    def __init__(self, open_finisher: Callable[[], Finisher]) -> None:
+        self._open_finisher = open_finisher
+        self._phase = _Phase.NEW
+        self._scope: Scope | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @classmethod
+    def observing(cls, scope: Scope) -> Lifecycle:
+        """Return a life cycle for a transaction that another object has begun and will end."""
+        lifecycle = cls(lambda: NestedBlock(scope))
+        lifecycle._phase, lifecycle._scope = _Phase.IN_BLOCK, scope
+        return lifecycle
+
+    @property
+    def has_begun(self) -> bool:
+        return self._scope is not None
+
+    @property
+    def scope(self) -> Scope:
+        if self._scope is None:
+            raise UsageError("the transaction has not begun: use it in a `with` block")
+        return self._scope
+
+    # -- beginning
+
+    def begin(
+        self, transaction: object, *, is_block: bool, loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
+        """
+        Begin the transaction, and put the current context inside it.
+
+        Args:
+            transaction: The public object. The transaction is rolled back if the application drops it.
+            loop: The event loop that owns the transaction's connections, if they are asynchronous.
+        """
+        if self._phase is not _Phase.NEW:
+            raise UsageError("a transaction can begin only once: make a new one")
+        finisher = self._open_finisher()
+        scope = finisher.scope
+        try:
+            buffer = scope.buffer
+            self.driver = sender(scope.node, lambda: buffer.shard)
+            self._finisher, self._scope, self._block, self._loop = (
+                finisher,
+                scope,
+                TransactionBlock(scope),
+                loop,
+            )
+            self._finalizer = weakref.finalize(transaction, self._dropped)
+            self._finalizer.atexit = False
+            if finisher.owns_scope:
+                scope.transaction = weakref.ref(transaction)
+            self._phase = _Phase.IN_BLOCK if is_block else _Phase.BEGUN
+            self._block.enter()
+        except BaseException:
+            finisher.abandon()
+            self.abandon()
+            raise
+
+    # -- ending
+
+    @property
+    def is_running(self) -> bool:
+        return self._phase in (_Phase.IN_BLOCK, _Phase.BEGUN)
+
+    def check_may_end(self, method: str) -> None:
+        """Raise `UsageError` unless the caller may end the transaction by calling `commit()` or `rollback()`."""
+        if self._phase is _Phase.IN_BLOCK:
+            raise UsageError(
+                f"{method}() is for a transaction that was started with begin(). A `with` block commits at its end; to "
+                "prevent that, raise an exception or call doom()"
+            )
+        if self._phase is not _Phase.BEGUN:
+            self.scope.check_active()
+            raise UsageError("commit() or rollback() has already been called")
+        if not self._block.encloses_caller:
+            raise UsageError(f"{method}() is for the thread or task that began the transaction")
+
+    def end_gen(self, error: BaseException | None) -> OpGen[None]:
+        """End the block, which has raised `error` if that is not None. Raise only errors that the block did not raise."""
+        scope = self.scope
+        if scope.is_inherited:
+            self._block.leave()  # the parent process finishes it
+        if scope.is_inherited or not self.is_running:
+            if error is None:
+                scope.buffer.check_open()
+            return
+        if not self._block.encloses_caller and (error is None or isinstance(error, Exception)):
+            lost = UsageError(_CONTEXT_WAS_LOST)
+            yield from self._end_gen(lost)
+            raise lost
+        yield from self._end_gen(error)
+
+    def _end_gen(self, error: BaseException | None) -> OpGen[None]:
+        finisher = self._finisher
+        try:
+            self._phase = _Phase.ENDING
+            if error is None:
+                try:
+                    yield from finisher.flush_gen()
+                    self._leave()
+                    yield from finisher.finish_gen()
+                except GeneratorExit:  # the task was destroyed, so nothing can be awaited any more
+                    raise
+                except BaseException as failure:
+                    self._leave()
+                    yield from finisher.fail_gen(failure)
+                    raise
+            else:
+                self._leave()
+                yield from finisher.fail_gen(error)
+            self._finalizer.detach()
+            self._phase = _Phase.ENDED
+        except BaseException:
+            self.abandon()
+            raise
+
+    def _leave(self) -> None:
+        """Leave the block first, so that whatever a hook or a signal handler writes from now on is not lost in it."""
+        self._block.leave()
+        if self._finisher.owns_scope:
+            self._finisher.scope.buffer.close()
+
+    def abandon(self) -> None:
+        """Clean up after an interrupt, without waiting. This does nothing if the transaction has not begun or has ended."""
+        if self._phase not in (_Phase.NEW, _Phase.ENDED) and not self.scope.is_inherited:
+            self._leave()
+            self._finisher.abandon()
+            self._finalizer.detach()
+            self._phase = _Phase.ENDED
+
+    def _dropped(self) -> None:
+        """Roll back a transaction that nothing can end any more. The garbage collector may call this in any thread."""
+        scope = self.scope
+        if scope.is_inherited or not self.is_running:
+            return
+        log.warning(
+            "a transaction was dropped without commit() or rollback(), and is rolled back",
+            extra={"event": "transaction.forgotten"},
+        )
+        self._block.drop()
+        if self._finisher.owns_scope:
+            self._leave()
+            # The application may use its own connections again right away.
+            abandon_branches(scope.work.participants)
+        rollback = self._end_gen(UsageError("the transaction was dropped"))
+        scope.node.component(Coordinator).agent.run_later(rollback, self._loop)
+
+
+_CONTEXT_WAS_LOST = (
+    "this block ended in another context than it began in, so it was rolled back. Its code probably ran outside of the "
+    "transaction, in which case its writes to maps have already taken effect. This happens in a plain `def` dependency of "
+    "FastAPI: decorate the endpoint with @cluster.transactional, or write the dependency as `async def`, with `async with "
+    "cluster.transaction() as tx: yield tx`"
+)
