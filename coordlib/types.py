@@ -13,10 +13,11 @@ from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerG
 from coordlib.api.consumers.projections import AsyncProjection, Projection
 from coordlib.api.core.base import Revision, Token
 from coordlib.api.ids import AsyncIds, Ids
+from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantState
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
-from coordlib.api.locks.lock import AsyncLock, Lock
+from coordlib.api.locks.lock import Lock
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap

@@ -20,9 +20,9 @@ from coordlib.api.core.routing import shard_for
 from coordlib.api.core.scope import current_scope
 from coordlib.api.core.values import K, V
 from coordlib.api.ids import AsyncIds, Generators
+from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
-from coordlib.api.locks.lock import AsyncLock
 from coordlib.api.locks.locked import locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
 from coordlib.api.maps.batches import AsyncBatch, Equals, Unchanged

@@ -168,6 +168,7 @@ class Cluster(ClusterBase):
         The lock `name`, for a `with` block, which returns the grant. This alone sends nothing.
 
         A lock that is released inside a transaction stays held until that has ended, and the transaction can take it again.
+        That returns the same grant, with the `ttl` and `delay` of the first acquisition.
         Taking a lock there raises TransactionConflict if the wait may be a deadlock, or a database has taken its snapshot.
 
         Args:

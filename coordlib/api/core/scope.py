@@ -74,6 +74,7 @@ class Scope:
         on_inner_error: Called with an exception that leaves a nested block, whose work may be half done.
         transaction: Returns the public object that began it, or None once the application has dropped that.
         revision: The revision of its replicated changes, once they are committed.
+        enlisting: Held while a branch is added, because several threads may enlist the same resource.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class Scope:
         self.on_inner_error: Callable[[BaseException], None] = work.doom_after_inner_error
         self.transaction: Callable[[], object] = lambda: None
         self.revision = 0
+        self.enlisting = threading.RLock()
         self._process = fork.process()
         self._hooks: dict[Moment, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
         self._savepoints: _Savepoints | None = None
@@ -103,7 +105,7 @@ class Scope:
         return not self.buffer.is_closed and not self.is_inherited
 
     def check_active(self) -> None:
-        """Raise `UsageError` unless the scope is open."""
+        """Raise `UsageError` unless the scope is open. Unlike `WriteBuffer.check_open`, this ignores the timeout."""
         if self.is_inherited:
             raise ForkedError("this transaction belongs to the parent process")
         if self.buffer.is_closed and self.role is ScopeRole.INITIATOR:
@@ -228,9 +230,8 @@ class _Savepoints:
         self._open.discard(savepoint)
 
     def note_change(self) -> None:
-        if (
-            current_block.get() is not None
-        ):  # a new thread that uses `tx.map` counts as inside every savepoint
+        # A new thread that uses `tx.map` has no block, and counts as inside every savepoint.
+        if current_block.get() is not None:
             for savepoint in self._open.difference(_entered_savepoints.get()):
                 savepoint.has_foreign_work = True
 

@@ -103,17 +103,27 @@ GrantCallback = Callable[[Grant], Any]
 
 
 class GrantCallbacks:
-    """The component that runs `on_lost` and `on_suspended`. It has its own thread, because the node thread must not block."""
+    """The `on_lost` and `on_suspended` functions of one acquisition."""
+
+    def __init__(self, node: Node, on_lost: GrantCallback | None, on_suspended: GrantCallback | None) -> None:
+        self._thread = node.component(_CallbackThread)
+        self._by_state = {GrantState.LOST: on_lost, GrantState.SUSPENDED: on_suspended}
+
+    def call_soon(self, state: str, grant: Grant) -> None:
+        """Schedule the callback for the state that `grant` has entered, if there is one."""
+        if (callback := self._by_state[state]) is not None:
+            self._thread.pool.submit(partial(_call, callback, grant))
+
+
+class _CallbackThread:
+    """The component that runs the callbacks of all locks. It has its own thread, because the node thread must not block."""
 
     def __init__(self, node: Node) -> None:
-        self._pool = WorkerPool("coordlib-callbacks", 1)
-
-    def call_soon(self, callback: GrantCallback, grant: Grant) -> None:
-        self._pool.submit(partial(_call, callback, grant))
+        self.pool = WorkerPool("coordlib-callbacks", 1)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """Let the thread exit after the pending callbacks, without waiting for them."""
-        self._pool.close(0, drain=True)
+        self.pool.close(0, drain=True)
 
 
 def _call(callback: GrantCallback, grant: Grant) -> None:

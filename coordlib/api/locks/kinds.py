@@ -13,7 +13,8 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from coordlib.api.core.routing import root_of
-from coordlib.api.locks.lock import Acquisition, AsyncLock, Hold, Lock, Owner, _LockBase, context_holds
+from coordlib.api.locks.async_lock import AsyncLock
+from coordlib.api.locks.lock import Acquisition, Hold, Lock, LockBase, Owner, context_holds
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
@@ -23,7 +24,7 @@ __all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Se
 L = TypeVar("L", Lock, AsyncLock)
 
 
-class _Reentrant(_LockBase):
+class _Reentrant(LockBase):
     """
     A lock that its owner can enter again, through any reentrant lock object with the same name.
 
@@ -102,7 +103,7 @@ class AsyncRLock(_Reentrant, AsyncLock):
     """
 
 
-class _Counting(_LockBase):
+class _Counting(LockBase):
     _nests = True
 
     def _check_count(self, n: int) -> None:

@@ -8,7 +8,7 @@ Three kinds of objects take part:
 * A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly one.
   It is released when its last hold has ended and no transaction retains it (see `LockKeeper`).
 
-Entering a block runs `Lock.__enter__`, `_LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
+Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
 requests, so that threads, tasks and the simulator run the same code (see `coordlib.ops.request`).
 
@@ -28,10 +28,11 @@ from functools import partial
 from typing import Any, Final, Protocol
 from weakref import WeakSet, ref
 
-from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, AsyncBlock, Node, Token
+from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, Node, Token
 from coordlib.api.core.guards import Fence
+from coordlib.api.core.routing import index_of
 from coordlib.api.locks import inspection
-from coordlib.api.locks.grants import Grant, GrantCallback, GrantCallbacks, GrantState
+from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import (
@@ -63,20 +64,23 @@ from coordlib.ops.request import (
     Request,
     SessionState,
     SessionView,
+    Success,
+    Together,
     Withdrawal,
 )
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "Acquisition",
-    "AsyncLock",
     "Hold",
     "Lock",
+    "LockBase",
     "LockKeeper",
     "Owner",
     "cancel_task",
     "context_holds",
     "enter_keeper",
+    "release_all_gen",
 ]
 
 log = logging.getLogger("coordlib")
@@ -115,9 +119,10 @@ class _State(Enum):
 
 class Acquisition(Grant):
     """
-    One attempt to get a lock and, once granted, the state of that grant. Applications see only the methods of `Grant`.
+    One attempt to get a lock and, once granted, the state of that grant.
 
-    One thread or task runs `acquire_gen`. All other methods are thread-safe.
+    Applications receive it typed as a `Grant`. The other methods are for locks and transactions. One thread or task
+    runs `acquire_gen`, and everything else is thread-safe.
 
     Attributes:
         owner: The thread or task that asked for the lock.
@@ -144,6 +149,8 @@ class Acquisition(Grant):
         self._wait: Request | None = None
         self._is_cancelled = False
         self._callbacks: GrantCallbacks | None = None
+        if spec.on_lost or spec.on_suspended:
+            self._callbacks = GrantCallbacks(spec.node, spec.on_lost, spec.on_suspended)
 
     def repeat(self) -> Acquisition:
         """Return a new acquisition with the same arguments."""
@@ -157,14 +164,29 @@ class Acquisition(Grant):
 
     # -- acquiring
 
+    def limit_wait(self, limit_ms: int) -> bool:
+        """Give up after `limit_ms` at the latest, or without queueing if it is 0. Return True if that shortens the wait."""
+        deadline_ms = self._node.clock() + limit_ms
+        if deadline_ms >= self.deadline_ms:
+            return False
+        self.timeout, self.deadline_ms = limit_ms / 1000, deadline_ms
+        return True
+
+    def reuse_for(self, request: Acquisition) -> None:
+        """Serve another request for the same lock: restart the ttl, and adopt its callbacks unless a block is still open."""
+        if self.spec.ttl_ms is None:
+            self.ensure_held()
+        else:
+            self.extend()
+        if not self.holds:
+            self._callbacks = request._callbacks
+
     def acquire_gen(self) -> OpGen[None]:
         """
         Ask for the lock until it is granted or the deadline passes, trying again after an outage or in a new session.
 
         Raises `LockTimeout`, `LockCancelled`, or an error of `Lock.acquire`. The request is withdrawn after any error.
         """
-        if self.spec.on_lost or self.spec.on_suspended:
-            self._callbacks = self._node.component(GrantCallbacks)
         is_in_doubt = False  # whether an earlier request may hold the lock until its withdrawal arrives
         while True:
             try:
@@ -253,7 +275,7 @@ class Acquisition(Grant):
 
     def _leave_queue_gen(self) -> OpGen[None]:
         try:
-            yield self.release_request(self._node.request_timeout_ms)
+            yield self._release_request(self._node.request_timeout_ms)
         except SessionExpired:
             pass  # which has removed it from the queue as well
         except CoordError as error:
@@ -365,11 +387,9 @@ class Acquisition(Grant):
             if self._state is not _State.HELD:
                 return
         if state is SessionState.SUSPENDED:
-            self._report(
-                "suspended", "the cluster is not answering, so it may soon be lost", self.spec.on_suspended
-            )
+            self._report(GrantState.SUSPENDED, "the cluster is not answering, so it may soon be lost")
         elif state is SessionState.LOST:
-            self._report("lost", "lost, because its session has expired", self.spec.on_lost)
+            self._report(GrantState.LOST, "lost, because its session has expired")
 
     def broken(self) -> None:
         """See `GrantListener`."""
@@ -378,7 +398,7 @@ class Acquisition(Grant):
                 return
             self._state = _State.BROKEN
         self._send_release()
-        self._report("lost", "lost, because it was broken", self.spec.on_lost)
+        self._report(GrantState.LOST, "lost, because it was broken")
 
     def _check_ttl(self, request: Request, ttl_ms: int, now: int) -> int:
         """Return when to check again, as `Expiry` describes. Returning `now` makes the node thread release the lock."""
@@ -398,13 +418,13 @@ class Acquisition(Grant):
                 return self._expires_ms
             self._state = _State.EXPIRED
         self._retire()
-        self._report("lost", "lost, because it was not extended within its ttl", self.spec.on_lost)
+        self._report(GrantState.LOST, "lost, because it was not extended within its ttl")
         return now
 
-    def _report(self, event: str, message: str, callback: GrantCallback | None) -> None:
-        self._warn(f"lock.{event}", f"token {self._token}: {message}")
-        if callback is not None and self._callbacks is not None:
-            self._callbacks.call_soon(callback, self)
+    def _report(self, state: str, message: str) -> None:
+        self._warn(f"lock.{state}", f"token {self._token}: {message}")
+        if self._callbacks is not None:
+            self._callbacks.call_soon(state, self)
 
     def _warn(self, event: str, message: str) -> None:
         log.warning("lock %r: %s", self.name, message, extra={"event": event, "lock": self.name})
@@ -446,7 +466,7 @@ class Acquisition(Grant):
         """Release the lock and wait for the confirmation. Return False if the cluster reports that it was no longer held."""
         self._state = _State.RELEASING
         try:
-            (was,) = commands.decode_reply((yield self.release_request(self._node.request_timeout_ms)))
+            (was,) = commands.decode_reply((yield self._release_request(self._node.request_timeout_ms)))
         except (DefiniteError, IndeterminateError):
             self.abandon()
             if self.session.state >= SessionState.LOST:
@@ -458,16 +478,16 @@ class Acquisition(Grant):
         except BaseException:
             self.abandon()
             raise
-        self.confirm_release()
+        self._confirm_release()
         return bool(was == AcquisitionState.HELD)
 
-    def release_request(self, timeout_ms: int) -> Request:
+    def _release_request(self, timeout_ms: int) -> Request:
         """Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it."""
         body, deadline_ms = self._release_command(self._request.sequence), self._node.clock() + timeout_ms
         return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
 
-    def confirm_release(self) -> None:
-        """Record that the cluster has answered `release_request`."""
+    def _confirm_release(self) -> None:
+        """Record that the cluster has answered `_release_request`."""
         self._retire()
         self._state = _State.RELEASED
 
@@ -502,6 +522,16 @@ class Acquisition(Grant):
 
     def _release_command(self, sequence: int) -> bytes:
         return Locks.release.encode(self.spec.keys[0], sequence)
+
+
+def release_all_gen(acquisitions: list[Acquisition], timeout_ms: int) -> OpGen[None]:
+    """Release unused acquisitions in parallel, on whichever shards they are. The caller must `abandon` them afterwards."""
+    requests = [acquisition._release_request(timeout_ms) for acquisition in acquisitions]
+    for acquisition, request in zip(acquisitions, requests, strict=True):
+        request.to = index_of(acquisition.spec.node)
+    for acquisition, result in zip(acquisitions, (yield Together(requests)), strict=True):
+        if isinstance(result, Success):
+            acquisition._confirm_release()
 
 
 def cancel_task(grant: Grant) -> None:
@@ -548,7 +578,7 @@ class LockKeeper(Protocol):
 
 _keepers: ContextVar[tuple[LockKeeper, ...]] = ContextVar("coordlib_lock_keepers", default=())
 # Weak, because a hold can end in another context, and a lost one may never be ended.
-_holds: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds", default=())
+_context_holds: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds", default=())
 
 
 def enter_keeper(keeper: LockKeeper) -> None:
@@ -565,7 +595,7 @@ def _current_keeper(node: Node) -> LockKeeper | None:
 
 def context_holds() -> list[Hold]:
     """Return the holds that the caller is inside of, oldest first. A task inherits those of the code that created it."""
-    holds = [reference() for reference in _holds.get()]
+    holds = [reference() for reference in _context_holds.get()]
     return [hold for hold in holds if hold is not None and (hold.is_block or hold.is_open)]
 
 
@@ -598,7 +628,7 @@ class Hold:
             if self.is_open:
                 self.abandon()  # the lost grant that this one replaces
             self.acquisition = acquisition
-        _holds.set((*[ref(hold) for hold in context_holds() if hold is not self], ref(self)))
+        _context_holds.set((*[ref(hold) for hold in context_holds() if hold is not self], ref(self)))
         if not acquisition.retain(self):
             acquisition.ensure_held()  # raises, because another thread has just released it
 
@@ -641,13 +671,14 @@ class Hold:
 # --- the lock ---------------------------------------------------------------------------------------------
 
 
-class _LockBase:
+class LockBase:
     """The logic that `Lock` and `AsyncLock` share: acquiring, and choosing the hold that a release or an exit ends."""
 
+    _is_async = False
     _nests = False  # whether one thread or task can have several holds at once
 
     def __init__(self, spec: LockSpec, new_acquisition: Callable[..., Acquisition] = Acquisition) -> None:
-        if spec.on_lost is cancel_task and not isinstance(self, AsyncLock):
+        if spec.on_lost is cancel_task and not self._is_async:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = spec.name
         self._spec = spec
@@ -816,7 +847,7 @@ class _LockBase:
         )
 
 
-class Lock(_LockBase):
+class Lock(LockBase):
     """
     A lock that has at most one holder in the whole cluster.
 
@@ -926,68 +957,3 @@ class Lock(_LockBase):
     def _acquire_restore(self, state: Any) -> None:
         # Condition ignores the result of acquire(), so after a timeout it would continue without the lock.
         self._node.run(self._acquire_gen(self._spec.timeout))
-
-
-class AsyncLock(_LockBase, AsyncBlock):
-    """
-    A `Lock` for asyncio, which is held by a task instead of a thread.
-
-    ```python
-    async with cluster.lock("invoices", timeout=5) as grant:
-        await invoices.put("next", 1042, guard=grant)
-    ```
-
-    If the task is cancelled while it waits for the lock or releases it, the clean-up continues in the background.
-
-    .. versionadded:: 0.1
-    """
-
-    def _caller(self) -> Owner:
-        with suppress(RuntimeError):  # no event loop is running
-            if (task := asyncio.current_task()) is not None:
-                return task
-        return threading.current_thread()
-
-    async def __aenter__(self) -> Grant:
-        return await self._node.arun(self._acquire_gen(self._spec.timeout, is_block=True))
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        hold, task, wait = self._claim_block(), self._caller(), True
-        if hold.acquisition.has_cancelled_task and isinstance(task, asyncio.Task):
-            # Like asyncio.timeout, replace our own cancellation with an error, but not a cancellation from elsewhere.
-            hold.acquisition.has_cancelled_task = wait = False
-            if not task.uncancel() and isinstance(error, asyncio.CancelledError):
-                error = None
-        try:
-            await self._node.arun(hold.release_gen(wait=wait))
-        except BaseException as failure:
-            self._exit_failed(hold, failure, error)
-        finally:
-            self._end_block(hold)
-
-    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
-        """Acquire the lock and return the grant, or None if it was not granted in time. See `Lock.acquire`."""
-        try:
-            return await self._node.arun(self._acquire_gen(self._timeout_of(blocking, timeout)))
-        except (LockTimeout, LockCancelled):
-            return None
-
-    async def release(self, *, wait: bool = True) -> None:
-        """Release the lock that the calling task acquired. See `Lock.release`."""
-        await self._node.arun(self._release_gen(wait))
-
-    async def locked(self) -> bool:
-        """Return True if a new acquisition would have to wait."""
-        return await self._node.arun(inspection.locked_gen(self._spec))
-
-    async def info(self) -> LockInfo:
-        """Return the oldest holder and the number of waiters. See `Lock.info`."""
-        return await self._node.arun(inspection.info_gen(self._spec))
-
-    async def contenders(self) -> list[Contender]:
-        """Return the holders and then the waiters. See `Lock.contenders`."""
-        return await self._node.arun(inspection.contenders_gen(self._spec))
-
-    async def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
-        """Take the lock away from all its holders. See `Lock.break_`."""
-        return await self._node.arun(inspection.break_gen(self._spec, timeout, force))

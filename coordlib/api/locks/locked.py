@@ -8,7 +8,8 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.decorators import check_function, check_result
-from coordlib.api.locks.lock import AsyncLock, Lock, _LockBase
+from coordlib.api.locks.async_lock import AsyncLock
+from coordlib.api.locks.lock import Lock, LockBase
 from coordlib.api.locks.spec import LockName, LockSpec, lock_spec
 
 __all__ = ["locked"]
@@ -17,7 +18,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _SingleUse(_LockBase):
+class _SingleUse(LockBase):
     """A lock object that serves one call, so that everything it holds can be released when the call ends."""
 
     def abandon(self) -> None:

@@ -18,9 +18,10 @@ from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
 from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.routing import shard_for
+from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
 from coordlib.api.locks.inspection import info_gen
-from coordlib.api.locks.lock import Acquisition, AsyncLock, Hold, Lock, Owner
+from coordlib.api.locks.lock import Acquisition, Hold, Lock, Owner
 from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer

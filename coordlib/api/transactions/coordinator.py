@@ -20,7 +20,7 @@ CAUSES_MAX: Final = 8
 
 class Coordinator:
     """
-    Names transactions, and classifies their errors. Thread-safe.
+    Assigns transaction ids, and recognizes conflicts. Thread-safe.
 
     Attributes:
         agent: Does the background work, and knows the registered resources.
@@ -34,7 +34,7 @@ class Coordinator:
         self._node = node
         self._naming = threading.RLock()
 
-    def name_gen(self, scope: Scope) -> OpGen[None]:
+    def ensure_gtid_gen(self, scope: Scope) -> OpGen[None]:
         """Give a transaction a gtid, unless it has one. Participants need it to ask for the outcome."""
         scope.check_active()
         work = scope.work
@@ -54,19 +54,16 @@ class Coordinator:
         """Return True if another transaction changed or locked the same data, so that running again may succeed."""
         if isinstance(error, IndeterminateError):
             return False  # it may have committed, and another run would then do the work twice
-        if isinstance(
-            error, BaseExceptionGroup
-        ):  # from a TaskGroup, whose other tasks may have failed as a result
+        if isinstance(error, BaseExceptionGroup):
+            # In a TaskGroup, one task's conflict may have made the others fail.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
         checks = [
             each.is_conflict for each in list(self.agent.resources.values()) if hasattr(each, "is_conflict")
         ]
         cause: BaseException | None = error
         for _ in range(CAUSES_MAX):
-            if cause is None or isinstance(
-                cause, ServiceError
-            ):  # the service's host has already classified it
-                return False
+            if cause is None or isinstance(cause, ServiceError):
+                return False  # a service's host would have reported a conflict as such
             if isinstance(cause, TransactionConflict) or any(check(cause) for check in checks):
                 return True
             cause = cause.__cause__

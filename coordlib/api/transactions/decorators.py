@@ -103,8 +103,8 @@ class _Call:
 
     Args:
         subject: What the function conflicts over when the cause is unknown, as with a conflict in a database.
-        unwritten: The subjects that the function did not change in its last turn, shared by all its calls. They do not queue
-            when they read one of these, because readers do not conflict with each other and the queue might never drain.
+        unwritten: The subjects that this function only read the last time it had a turn. All its calls share this set, and do
+            not wait for a turn when they read one of them. Readers cannot conflict, so queueing would only slow them down.
     """
 
     def __init__(self, decorator: Transactional, subject: Part, unwritten: set[Part]) -> None:
@@ -113,17 +113,14 @@ class _Call:
         self._subject = subject
         self._unwritten = unwritten
         self._lifecycle: Lifecycle | None = None
-        self._initiator: TransactionInitiator | None = (
-            None  # of the last run, unless it joined an outer transaction
-        )
+        self._initiator: TransactionInitiator | None = None  # None if the last run joined another transaction
         self._conflict: Exception | None = None  # the most recent one
         self._expires_ms = 0  # the deadline for all runs, set after the first conflict
         self._retries = self._pauses = 0
         self._locks = LockHistory()
         self._turn: Turn | None = None
-        if (
-            innermost_scope() is None
-        ):  # an outer transaction may hold the turn, or something that its holder needs
+        # A nested call takes no turn, because the outer transaction may hold that turn or something that its holder needs.
+        if innermost_scope() is None:
             self._turn = Turn(self._node, decorator.options.timeout_ms, unwritten)
             self._turn.may_restart = decorator.retries is None
 
@@ -138,8 +135,7 @@ class _Call:
         options, is_async = self._decorator.options, self._decorator.is_async
         if self._expires_ms:
             options = options._replace(timeout_ms=self._expires_ms - self._node.clock())
-        self._locks.may_run_again = self._retries != self._decorator.retries
-        self._locks.caused_conflict = False
+        self._locks.begin_run(may_run_again=self._retries != self._decorator.retries)
         finisher = join_or_begin(self._node, options, is_async=is_async, turn=self._turn, history=self._locks)
         if isinstance(finisher, TransactionInitiator):
             self._initiator = finisher
@@ -149,8 +145,8 @@ class _Call:
         """Return the operations that take the locks of earlier runs, in the order of their names, each with its node."""
         if self._initiator is None:
             return []
-        wanted = [self._locks.wanted[keys] for keys in sorted(self._locks.wanted)]
-        return [(earlier.spec.node, self._initiator.locks.take_first_gen(earlier)) for earlier in wanted]
+        locks = self._initiator.locks
+        return [(each.spec.node, locks.reacquire_gen(each)) for each in self._locks.new_acquisitions()]
 
     def should_run_again(self, error: Exception) -> bool:
         """
@@ -161,23 +157,18 @@ class _Call:
             Exception: The previous conflict, if it left this run too little time.
         """
         if self._initiator is None:
-            return (
-                False  # it did not begin, or it joined an outer transaction that has to run again as a whole
-            )
+            return False  # an outer transaction has to run again as a whole
         record = self._initiator.record
         if record.missing_vote:
             if isinstance(error, DefiniteError):
                 raise VoteMissing.of(record.missing_vote, record.gtid) from error
             return False
-        if (
-            self._conflict is not None
-            and isinstance(error, TransactionAborted)
-            and error.reason == "deadline"
-        ):
+        has_timed_out = isinstance(error, TransactionAborted) and error.details.get("reason") == "deadline"
+        if has_timed_out and self._conflict is not None:
             raise self._conflict
-        if self._retries == self._decorator.retries or not self._node.component(Coordinator).is_conflict(
-            error
-        ):
+        if self._retries == self._decorator.retries:
+            return False
+        if not self._node.component(Coordinator).is_conflict(error):
             return False
         self._conflict, self._expires_ms = error, self._expires_ms or record.expires_ms
         self._retries += 1

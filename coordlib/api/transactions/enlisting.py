@@ -26,21 +26,22 @@ __all__ = ["AutoEnlister", "aenlist", "enlist"]
 
 def enlist(scope: Scope, resource: Any, using: Any) -> Any:
     """See `Transaction.enlist`."""
-    scope.node.run(scope.node.component(Coordinator).name_gen(scope))
+    scope.node.run(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_or_adopt(scope, resource, using)) is not None:
         return known
     branch = _branch_opener(scope, resource, using, is_async=False)()
+    added = None
     try:
-        _add(scope, branch)
-    except BaseException:
-        branch.rollback()
-        raise
-    return _connection_of(branch)
+        added = _add(scope, branch)
+        return _connection_of(added)
+    finally:
+        if added is not branch:
+            branch.rollback()
 
 
 async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
     """See `AsyncTransaction.enlist`."""
-    await scope.node.arun(scope.node.component(Coordinator).name_gen(scope))
+    await scope.node.arun(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_or_adopt(scope, resource, using)) is not None:
         return known
     is_async = hasattr(resource, "abegin")
@@ -51,16 +52,17 @@ async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
         branch = await _open_in_thread(scope, open_branch)
     else:
         branch = await scope.node.arun(_open_on_own_connection_gen(open_branch))
+    added = None
     try:
-        _add(scope, branch)
-    except BaseException:
-        await (branch.arollback() if hasattr(branch, "arollback") else asyncio.to_thread(branch.rollback))
-        raise
-    return _connection_of(branch)
+        added = _add(scope, branch)
+        return _connection_of(added)
+    finally:
+        if added is not branch:
+            await (branch.arollback() if hasattr(branch, "arollback") else asyncio.to_thread(branch.rollback))
 
 
 class AutoEnlister:
-    """The caller's transaction as a resource sees it that takes part automatically, like Django's ORM."""
+    """Lets a resource such as Django's ORM join the caller's transaction without a call of `tx.enlist`."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
@@ -99,16 +101,22 @@ def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Any:
             f"enlist() takes a resource that was given to cluster.resource(...), or a branch; got {type(resource).__name__}. "
             "Pass your own connection as `using`"
         )
+    if (branch := _branch_of(scope, resource)) is not None:
+        if using is not ... and using is not _connection_of(branch):
+            raise UsageError(f"{resource!r} is already enlisted, on another connection")
+        return resource if is_branch else _connection_of(branch)
+    if is_branch:
+        scope.work.enlist(resource)
+        return resource
+    return None
+
+
+def _branch_of(scope: Scope, resource: Any) -> Branch | None:
     for participant in scope.work.participants:
         if isinstance(participant, LocalParticipant):
             branch = participant.branch
             if branch is resource or branch.resource is resource:
-                if using is not ... and using is not _connection_of(branch):
-                    raise UsageError(f"{resource!r} takes part already, on another connection")
-                return resource if is_branch else _connection_of(branch)
-    if is_branch:
-        scope.work.enlist(resource)
-        return resource
+                return branch
     return None
 
 
@@ -126,13 +134,18 @@ def _branch_opener(scope: Scope, resource: Any, using: Any, *, is_async: bool) -
     return lambda: method(using, *arguments)
 
 
-def _add(scope: Scope, branch: Branch) -> None:
-    scope.check_active()  # the transaction may have ended while the branch was being opened
-    if scope.buffer.is_used:
-        check_can_prepare(branch.resource)
-    scope.work.enlist(branch)
-    if not getattr(branch.resource, "can_prepare", True):
-        scope.buffer.refuse_use = partial(check_can_prepare, branch.resource)
+def _add(scope: Scope, branch: Branch) -> Branch:
+    """Add a new branch and return it. If another thread or task has enlisted the resource first, return that branch instead."""
+    with scope.enlisting:
+        scope.check_active()  # the transaction may have ended while the branch was being opened
+        if (earlier := _branch_of(scope, branch.resource)) is not None:
+            return earlier
+        if scope.buffer.is_used:
+            check_can_prepare(branch.resource)
+        scope.work.enlist(branch)
+        if not getattr(branch.resource, "can_prepare", True):
+            scope.buffer.refuse_use = partial(check_can_prepare, branch.resource)
+        return branch
 
 
 def _open_on_own_connection_gen(open_branch: Callable[[], Branch]) -> OpGen[Branch]:

@@ -158,7 +158,7 @@ def export_gen(scope: Scope | None, name: str) -> OpGen[ExportedCall]:
         raise UsageError("there is no transaction to export: call this inside of one")
     node, work = scope.node, scope.work
     scope.buffer.check_open()
-    yield from node.component(Coordinator).name_gen(scope)
+    yield from node.component(Coordinator).ensure_gtid_gen(scope)
     check_all_can_prepare(work.participants)
     if len(work.participants) >= BRANCHES_MAX:
         raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")

@@ -54,7 +54,7 @@ class TransactionOptions(TypedDict, total=False):
             decorated function it covers all runs.
         read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or services.
         propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
-            ("requires_new").
+            ("requires_new"). A block that joins has the outer transaction's `timeout` and `read_only`, not its own.
     """
 
     timeout: float
@@ -116,7 +116,7 @@ class TransactionInitiator:
     ) -> None:
         expires_ms = node.clock() + options.timeout_ms
         buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, turn=turn)
-        # It gets a gtid only when a database or a service takes part: see `Coordinator.name_gen`.
+        # It gets a gtid only when a database or a service takes part: see `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
         self.locks = TransactionLocks(node, self.record, history)

@@ -172,13 +172,14 @@ class Lifecycle:
 
     def check_may_end(self, method: str) -> None:
         """Raise `UsageError` unless the caller may end the transaction by calling `commit()` or `rollback()`."""
+        if self.scope.is_inherited or not self.is_running:
+            self.scope.check_active()
         if self._phase is _Phase.IN_BLOCK:
             raise UsageError(
                 f"{method}() is for a transaction that was started with begin(). A `with` block commits at its end; to "
                 "prevent that, raise an exception or call doom()"
             )
         if self._phase is not _Phase.BEGUN:
-            self.scope.check_active()
             raise UsageError("commit() or rollback() has already been called")
         if not self._block.encloses_caller:
             raise UsageError(f"{method}() is for the thread or task that began the transaction")

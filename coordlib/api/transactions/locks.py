@@ -7,23 +7,22 @@ retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how th
 
 Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process can
 see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when the limit
-is reached. A decorated function then runs again, and first takes the locks that it asked for, in the order of their names.
+is reached. A decorated function then runs again, and first takes the locks that it needed, in the order of their names.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.routing import index_of, root_of
 from coordlib.api.core.scope import current_scope
-from coordlib.api.locks.lock import Acquisition, Hold, context_holds
+from coordlib.api.locks.lock import Acquisition, Hold, context_holds, release_all_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
-from coordlib.ops.request import OpGen, Pause, SessionState, Success, Together
+from coordlib.ops.request import OpGen, Pause, SessionState
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
@@ -40,20 +39,33 @@ ORDERED_WAIT_MS: Final = 1000
 POLL_SECONDS: Final = 0.002
 
 
-@dataclass
 class LockHistory:
     """
-    What the runs of one call of a decorated function know about its locks.
+    The locks that the earlier runs of a decorated function have needed, so that the next run can take them first.
 
     Attributes:
-        wanted: The latest request for each lock that a run has asked for, by the lock's keys.
         may_run_again: Whether another run would follow a conflict in the current one.
         caused_conflict: Whether the current run has had a conflict over a lock.
     """
 
-    wanted: dict[tuple[bytes, ...], Acquisition] = field(default_factory=dict)
-    may_run_again: bool = False
-    caused_conflict: bool = False
+    def __init__(self) -> None:
+        self.may_run_again = False
+        self.caused_conflict = False
+        self._needed: list[
+            Acquisition
+        ] = []  # templates that are never run themselves; no two of them share a name
+
+    def begin_run(self, *, may_run_again: bool) -> None:
+        self.may_run_again, self.caused_conflict = may_run_again, False
+
+    def remember(self, template: Acquisition) -> None:
+        """Record a lock that was granted or caused a conflict. It replaces earlier ones that have any of its names."""
+        self._needed = [other for other in self._needed if not _overlap(other.spec, template.spec)]
+        self._needed.append(template)
+
+    def new_acquisitions(self) -> list[Acquisition]:
+        """Return a new acquisition for each lock, in the order of their names."""
+        return [template.repeat() for template in sorted(self._needed, key=lambda each: each.spec.keys)]
 
 
 class TransactionLocks:
@@ -65,11 +77,15 @@ class TransactionLocks:
         self._work = work
         self._history = history or LockHistory()
         self._kept: dict[Acquisition, None] = {}
-        # Tasks of one transaction ask for each key one at a time.
-        self._turns: dict[bytes, Acquisition] = {}
-        # Taken by `take_first_gen`, and not asked for in this run yet.
-        self._unclaimed: set[Acquisition] = set()
-        self._timed_out: set[tuple[bytes, ...]] = set()  # the keys that `take_first_gen` could not get
+        self._requesting: dict[
+            bytes, Acquisition
+        ] = {}  # by key, because tasks ask for each lock one at a time
+        self._unclaimed: set[Acquisition] = (
+            set()
+        )  # taken by `reacquire_gen`, and not asked for in this run yet
+        self._timed_out: set[tuple[tuple[bytes, ...], float | None]] = (
+            set()
+        )  # keys and timeout, of `reacquire_gen`
 
     def applies_to(self, node: Node) -> bool:
         if not self.is_open or root_of(node) is not self._node:
@@ -98,33 +114,36 @@ class TransactionLocks:
         assert scope is not None  # `applies_to` was true
         scope.buffer.check_open()
         self._check_overlaps(acquisition.spec)
-        self._history.wanted[acquisition.spec.keys] = acquisition.repeat()
-        if acquisition.spec.keys in self._timed_out:
-            # Its time was used up at the start of this run.
-            acquisition.timeout = acquisition.deadline_ms = 0
+        template = acquisition.repeat()
+        if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out:
+            self._timed_out.remove(request)
+            acquisition.limit_wait(0)  # its timeout was used up at the start of this run
         try:
-            granted = yield from self._wait_for_turn_gen(acquisition)
+            granted = yield from self._wait_for_other_tasks_gen(acquisition)
             if granted is None:
                 granted = acquisition
                 yield from self._request_gen(acquisition)
-            elif granted.spec.ttl_ms is None:
-                granted.ensure_held()
             else:
-                granted.extend()
+                granted.reuse_for(acquisition)
+            self._history.remember(template)
             self._unclaimed.discard(granted)
             scope.buffer.lock_taken()
             hold.begin(granted)
+        except TransactionConflict:
+            self._history.remember(template)
+            raise
         finally:
-            self._end_turn(acquisition)
+            self._stop_requesting(acquisition)
 
-    def take_first_gen(self, earlier: Acquisition) -> OpGen[None]:
-        """Before a function runs again, take a lock that an earlier run asked for."""
-        acquisition, scope = earlier.repeat(), current_scope(earlier.spec.node)
+    def reacquire_gen(self, acquisition: Acquisition) -> OpGen[None]:
+        """Before a function runs again, take a lock that an earlier run needed."""
+        scope = current_scope(acquisition.spec.node)
         assert scope is not None
         try:
             yield from self._request_gen(acquisition)
         except LockTimeout:
-            self._timed_out.add(acquisition.spec.keys)  # the function gets this error where it expects it
+            # Let the function get this error where it expects it.
+            self._timed_out.add((acquisition.spec.keys, acquisition.timeout))
         else:
             self._unclaimed.add(acquisition)
             scope.buffer.lock_taken()
@@ -134,18 +153,16 @@ class TransactionLocks:
     def _check_overlaps(self, spec: LockSpec) -> None:
         for other in self._kept.copy():
             theirs = other.spec
-            is_same = (theirs.keys, theirs.permits) == (spec.keys, spec.permits)
-            if is_same or set(theirs.keys).isdisjoint(spec.keys):
+            if (theirs.keys, theirs.permits) == (spec.keys, spec.permits) or not _overlap(theirs, spec):
                 continue
             if other not in self._unclaimed:
                 raise UsageError(
                     f"this transaction already holds lock {theirs.name!r}, so it cannot take {spec.name!r} in another mode "
                     "or as part of another multilock. Take the strongest lock that you need at the start"
                 )
-            self._history.wanted.pop(theirs.keys, None)  # this run needs other locks than the previous one
-            self._let_go(other)
+            self._let_go(other)  # this run needs other locks than the previous one
 
-    def _wait_for_turn_gen(self, acquisition: Acquisition) -> OpGen[Acquisition | None]:
+    def _wait_for_other_tasks_gen(self, acquisition: Acquisition) -> OpGen[Acquisition | None]:
         """
         Wait for the other tasks of this transaction, which the cluster cannot do because their releases never reach it.
 
@@ -153,7 +170,7 @@ class TransactionLocks:
         """
         spec = acquisition.spec
         while True:
-            if all(self._turns.setdefault(key, acquisition) is acquisition for key in spec.keys):
+            if all(self._requesting.setdefault(key, acquisition) is acquisition for key in spec.keys):
                 self._check_overlaps(spec)
                 same = [other for other in self._kept.copy() if other.spec.keys == spec.keys]
                 for other in same:
@@ -161,7 +178,7 @@ class TransactionLocks:
                         return other
                 if len(same) < spec.permits:
                     return None
-            self._end_turn(acquisition)
+            self._stop_requesting(acquisition)
             acquisition.check_cancelled()
             now = self._node.clock()
             if now >= acquisition.deadline_ms:
@@ -170,19 +187,19 @@ class TransactionLocks:
                 raise self._timed_out_waiting(spec)
             yield Pause(POLL_SECONDS)
 
-    def _end_turn(self, acquisition: Acquisition) -> None:
+    def _stop_requesting(self, acquisition: Acquisition) -> None:
         for key in acquisition.spec.keys:
-            if self._turns.get(key) is acquisition:
-                del self._turns[key]
+            if self._requesting.get(key) is acquisition:
+                del self._requesting[key]
 
     def _request_gen(self, acquisition: Acquisition) -> OpGen[None]:
         """Get a lock from the cluster, and retain it."""
-        spec, own_deadline_ms = acquisition.spec, acquisition.deadline_ms
-        acquisition.deadline_ms = min(own_deadline_ms, self._node.clock() + self._deadlock_limit_ms(spec))
+        spec = acquisition.spec
+        is_limited = acquisition.limit_wait(self._deadlock_limit_ms(spec))
         try:
             yield from acquisition.acquire_gen()
         except LockTimeout:
-            if acquisition.deadline_ms == own_deadline_ms:
+            if not is_limited:
                 raise
             if not (self._kept or self._work.participants):
                 raise self._timed_out_waiting(spec) from None
@@ -270,12 +287,7 @@ class TransactionLocks:
             if acquisition.drop(self) == 0 and root_of(acquisition.spec.node) is self._node
         ]
         if unused:
-            requests = [acquisition.release_request(GRACE_MS) for acquisition in unused]
-            for acquisition, request in zip(unused, requests, strict=True):
-                request.to = index_of(acquisition.spec.node)  # not the shard of the transaction's maps
-            for acquisition, result in zip(unused, (yield Together(requests)), strict=True):
-                if isinstance(result, Success):
-                    acquisition.confirm_release()
+            yield from release_all_gen(unused, GRACE_MS)
         self.abandon()
 
     def abandon(self) -> None:
@@ -288,6 +300,10 @@ class TransactionLocks:
         acquisition.drop(self)
         acquisition.abandon()
         self._kept.pop(acquisition, None)
+
+
+def _overlap(one: LockSpec, other: LockSpec) -> bool:
+    return not set(one.keys).isdisjoint(other.keys)
 
 
 def _may_share(held: Acquisition, wanted: Acquisition) -> bool:

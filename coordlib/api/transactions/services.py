@@ -66,7 +66,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 SERVICES_MAX: Final = BRANCHES_MAX // 4
-TURN_SECONDS: Final = 0.002
+POLL_SECONDS: Final = 0.002
 RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 0.2
 HOST_WAIT_SHARE: Final = 0.5
@@ -192,14 +192,14 @@ class _ServiceBase:
         )
 
     def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:
-        """Make a call in a transaction. Concurrent calls of one service take turns, because they share its connections."""
+        """Make a call in a transaction. Concurrent calls of one service run one at a time, as they share its connections."""
         calls, this_call = scope.work.calls_in_progress, object()
         try:
             scope.buffer.check_open()
             while calls.setdefault(self._name, this_call) is not this_call:
-                yield Pause(TURN_SECONDS)
+                yield Pause(POLL_SECONDS)
                 scope.buffer.check_open()
-            yield from self._node.component(Coordinator).name_gen(scope)
+            yield from self._node.component(Coordinator).ensure_gtid_gen(scope)
             return (yield from self._call_participant_gen(scope.work, operation, payload))
         finally:
             if calls.get(self._name) is this_call:

@@ -111,6 +111,7 @@ class _TransactionBase:
         If an exception leaves the `with` block, its changes to the replicated state and its hooks are discarded, and the
         exception propagates. Databases and services are not affected, so use a database's own savepoints for SQL. If a task
         outside of the block has written in the meantime, its work is undone too, and the transaction can no longer commit.
+        The same is true if the exception comes out of a nested transaction block, which may have used a database.
         """
         scope = self._scope
         if scope.role is ScopeRole.SERVICE:
@@ -132,7 +133,11 @@ class _TransactionBase:
         self._lifecycle.scope.add_hook("on_commit", hook)
 
     def on_abort(self, hook: Hook) -> None:
-        """Call `hook()` once the transaction has certainly aborted, outside of it. Its exceptions are only logged."""
+        """
+        Call `hook()` once the transaction has certainly aborted, outside of it. Its exceptions are only logged.
+
+        In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it.
+        """
         self._lifecycle.scope.add_hook("on_abort", hook)
 
     async def __aenter__(self) -> Self:

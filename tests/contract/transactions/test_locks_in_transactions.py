@@ -135,6 +135,60 @@ def test_a_second_run_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster)
     assert is_free(cluster)
 
 
+def test_a_second_run_does_not_wait_for_a_lock_that_the_first_one_did_without(
+    cluster: coordlib.Cluster,
+) -> None:
+    assert outside(cluster.lock("b").acquire)
+    conflicts = [TransactionConflict("run it again")]
+
+    @cluster.transactional(timeout=60)
+    def work() -> None:
+        if not conflicts:
+            assert states(cluster, "b") == ["holding"]
+        elif cluster.multilock(["a", "b"]).acquire(timeout=0.01) is None:
+            with cluster.lock("a"):
+                raise conflicts.pop()
+
+    work()
+    assert is_free(cluster)
+
+
+def test_a_second_run_may_wait_for_a_lock_that_the_first_one_only_tried() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        other, conflicts = cluster.lock("a", ttl=2), [TransactionConflict("run it again")]
+
+        @cluster.transactional(timeout=60)
+        def work() -> None:
+            if conflicts:
+                with cluster.lock("a", timeout=0):
+                    raise conflicts.pop()
+            with cluster.lock("a"):
+                pass
+
+        def take_it_between_the_runs() -> None:
+            assert other.acquire()
+
+        @cluster.transactional(timeout=60)
+        def with_a_rival() -> None:
+            cluster.current_transaction().on_abort(take_it_between_the_runs)
+            work()
+
+        with_a_rival()
+        assert not conflicts
+
+    run_simulated(main)
+
+
+def test_a_lock_that_is_taken_again_calls_the_callback_of_the_new_block(cluster: coordlib.Cluster) -> None:
+    lost = threading.Event()
+    with pytest.raises(LockLost), cluster.transaction(timeout=60):
+        with cluster.lock("a"):
+            pass
+        with cluster.lock("a", on_lost=lambda grant: lost.set()):
+            outside(cluster.lock("a").break_)
+            assert lost.wait(60)
+
+
 async def test_tasks_of_one_transaction_exclude_each_other(cluster: coordlib.AsyncCluster) -> None:
     inside = []
 

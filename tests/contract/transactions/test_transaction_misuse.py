@@ -60,6 +60,13 @@ async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordli
     assert cluster._coordinator.agent.stats()["live"] == 0
 
 
+async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coordlib.AsyncCluster) -> None:
+    orders = await cluster.resource(Store("orders"))
+    async with cluster.transaction() as tx:
+        first, second = await asyncio.gather(tx.enlist(orders), tx.enlist(orders))
+        assert first is second
+
+
 async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
     """Several tasks of one transaction read at one revision, or get a conflict."""
     stock, other = cluster.map("stock"), cluster.map("other")
@@ -236,7 +243,7 @@ def test_enlisting_twice_returns_the_same_connection(
         assert tx.enlist(own) is tx.enlist(own) is own
         first.append("row")
         assert len(tx._scope.work.participants) == 3
-        with pytest.raises(UsageError, match="takes part already"):
+        with pytest.raises(UsageError, match="already enlisted"):
             tx.enlist(orders, using=[])
         with pytest.raises(UsageError, match="without using"):
             tx.enlist(cluster.resource(Store("other")), using=[])

@@ -66,7 +66,7 @@ from coordlib.txn.branches import Finish
 from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.mariadb import MariaDB, MariaDBBranch
 from coordlib.txn.resources.postgresql import PostgreSQLBranch
-from coordlib.txn.service import RemoteParticipant, Status, decode_service_reply
+from coordlib.txn.service import RemoteParticipant, Status, Verb, decode_service_call, decode_service_reply
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.unit.txn.failing import shares
@@ -474,6 +474,11 @@ def test_messages_come_again_in_another_order(stage: Stage, monkeypatch: pytest.
     monkeypatch.undo()
     stage.await_end("r17-committed", EVERYWHERE, Bounds.told)
     sent = list({step.body: step for step in sent}.values())  # a step is repeated if its answer is late
+    calls = [decode_service_call(step.body) for step in sent]
+    begun = {
+        call.gtid for call in calls if call.verb == Verb.CALL
+    }  # recovery may still be finishing earlier ones
+    sent = [step for step, call in zip(sent, calls, strict=True) if call.gtid in begun]
     assert len(sent) == 5  # CALL, PREPARE, COMMIT; CALL, ABORT
 
     def again(step: Request) -> OpGen[int]:
