@@ -30,7 +30,7 @@ NAMES = {
     "services": "call",
     "streams": "append delete keep_events newest next version",
     "subscriptions": "batch",
-    "transactions": "commit name outcome roll_back vote",
+    "transactions": "commit ensure_gtid outcome roll_back vote",
     "watches": "call_back",
 }
 
