@@ -29,6 +29,7 @@ __all__ = [
     "Finish",
     "PreparedBranch",
     "Resource",
+    "ResourceBusy",
     "Vote",
 ]
 
@@ -50,7 +51,16 @@ class Finish(Enum):
     ALREADY = "already"  # finished before, as decided
     HEURISTIC_ROLLBACK = "heuristic-rollback"  # rolled back by hand, but decided to commit
     HEURISTIC_COMMIT = "heuristic-commit"  # committed by hand, but decided to roll back
-    HAZARD = "hazard"  # gone, and its end is unknown
+    HAZARD = "hazard"  # gone, with no proof of how it ended
+
+    @classmethod
+    def found(cls, was_committed: bool | None, commit: bool) -> Finish:
+        """Compare how a branch has already ended, or None if there is no proof, with the decision to commit or not."""
+        if was_committed is None:
+            return cls.HAZARD
+        if was_committed == commit:
+            return cls.ALREADY
+        return cls.HEURISTIC_COMMIT if was_committed else cls.HEURISTIC_ROLLBACK
 
 
 class BranchFailed(Exception):
@@ -65,7 +75,7 @@ class BranchFailed(Exception):
 
 
 class BranchUnknown(Exception):
-    """The outcome of a one-phase commit is unknown, and the resource cannot tell it."""
+    """A one-phase commit may or may not have taken effect."""
 
 
 class BranchHeuristic(Exception):
@@ -74,6 +84,10 @@ class BranchHeuristic(Exception):
     def __init__(self, finish: Finish, message: str) -> None:
         super().__init__(message)
         self.finish = finish
+
+
+class ResourceBusy(Exception):
+    """A branch cannot be finished yet, because another process is finishing it or its connection is still open."""
 
 
 class PreparedBranch(NamedTuple):
@@ -120,7 +134,10 @@ class Resource(Protocol):
         """
         Commit or roll back a prepared branch. Idempotent.
 
+        If the branch is gone, the result must be HAZARD unless the resource can prove how it ended.
+
         Raises:
+            ResourceBusy: This branch cannot be finished yet.
             Exception: The resource cannot be reached now. The branch is still prepared, or has ended as asked.
         """
 
@@ -172,7 +189,7 @@ class Branch(Protocol):
 
         Raises:
             BranchFailed: The branch has rolled back.
-            BranchUnknown: The connection was lost, and the resource cannot tell the outcome.
+            BranchUnknown: The answer was lost. Any other exception counts as this one, so never raise after a commit.
         """
 
     def commit(self) -> None:

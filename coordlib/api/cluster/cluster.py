@@ -551,11 +551,11 @@ class Cluster(ClusterBase):
 
     def resource(self, resource: R) -> R:
         """
-        Register a database (see `coordlib.txn.resources`), and return it. From now on this process finishes branches that
-        are left prepared in it.
+        Register a database (see `coordlib.txn.resources`), and return it.
 
-        Every process that uses it must do this, except forked children of one that has done it. The cluster need not be
-        started: then an error of the database comes at the first use.
+        Every process that uses the database must do this, except for forked children of one that already has. It neither
+        connects to the database nor starts the cluster, so errors in the database's settings are raised at the first use.
+        While the cluster is running, this process finishes the branches that dead processes have left prepared there.
 
         Raises:
             UsageError: Another resource with this name is registered.

@@ -9,8 +9,8 @@ Each needs the driver that the application uses anyway. A module is imported whe
     AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg  coordlib[sqlalchemy,postgresql]
     Django       the ORM's own connections                coordlib[django], and one of the drivers above
 
-Each resource has `open(cluster)`, which checks the database's settings, and `begin` and `enlist`, which make branches. The
-rest is the contract in `coordlib.txn.branches`.
+Each resource has `open(cluster)`, which does not connect, and `begin` and `enlist`, which make branches. The database's
+settings are checked at the first use. The rest is the contract in `coordlib.txn.branches`.
 
 What must not live here: the protocol.
 """

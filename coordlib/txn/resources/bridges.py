@@ -1,239 +1,177 @@
-"""Connections of an asynchronous SQLAlchemy engine, with the methods of a blocking psycopg connection that `postgresql` uses.
+"""
+The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
 
-So one adapter serves psycopg and asyncpg. The methods work only inside of SQLAlchemy's `greenlet_spawn`, where they wait
-without blocking the event loop. They raise psycopg's errors.
-
-What must not live here: statements of the protocol.
+Its blocking methods work only inside SQLAlchemy's `greenlet_spawn`, where they wait without blocking the event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+import inspect
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Self
+from typing import Any, TypeVar
 
-from coordlib.txn.resources.common import CONNECT_S, arun, missing_driver
+from coordlib.txn.resources.common import CONNECT_S, Flow, Rows, missing_driver
 
 try:
     import psycopg
 except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver(__name__, "psycopg 3 (also with asyncpg)", "postgresql") from exc
 from psycopg.pq import TransactionStatus
-from psycopg.rows import tuple_row
+from sqlalchemy.engine import Engine
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from coordlib.txn.resources.postgresql import PostgreSQL
-from coordlib.txn.resources.statements import begin_gen
+from coordlib.txn.resources.postgresql import DriverConnection, PostgreSQL, PostgreSQLBranch
+from coordlib.txn.resources.psycopg_internals import PsycopgConnection
 
 __all__ = ["BridgedPostgreSQL"]
 
-Rows = list[tuple[Any, ...]]
+T = TypeVar("T")
 
 
 class BridgedPostgreSQL(PostgreSQL):
-    """The adapter for the blocking side of an `AsyncEngine`. It keeps no idle connections: they belong to an event loop."""
+    """The adapter for the blocking side of an `AsyncEngine`. It keeps no idle connections, because each belongs to a loop."""
 
-    def __init__(self, name: str, engine: Any, **options: Any) -> None:
-        super().__init__(name, connect=self._dial, idle_max=0, **options)
+    def __init__(self, name: str, engine: Engine, **options: Any) -> None:
+        super().__init__(name, idle_max=0, **options)
         self._engine = engine
-        self._kind = _Asyncpg if engine.dialect.driver == "asyncpg" else _Psycopg
 
-    def bridge(self, pooled: Any) -> Any:
-        """The bridge for a connection of the engine's pool; always the same one."""
-        if _Bridge not in pooled.info:
-            pooled.info[_Bridge] = self._kind(pooled.dbapi_connection)
-        return pooled.info[_Bridge]
+    def run(self, flow: Flow[T]) -> T:
+        resume: Callable[[Any], Any] = flow.send
+        value = None
+        while True:
+            try:
+                yielded = resume(value)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            try:
+                resume, value = flow.send, await_only(yielded) if inspect.isawaitable(yielded) else yielded
+            except BaseException as error:  # the flow also handles cancellation
+                resume, value = flow.throw, error
 
-    def _dial(self) -> Any:
-        # Not from the engine's own pool, whose connections belong to the application's event loop.
+    def enlist_managed(
+        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> PostgreSQLBranch:
+        """See `PostgreSQL.enlist_managed`. `connection` is the `dbapi_connection` of a connection from the engine's pool."""
+        dbapi = self._engine.dialect.loaded_dbapi
         try:
-            pooled = await_only(
-                asyncio.wait_for(greenlet_spawn(self._engine.pool.recreate().connect), CONNECT_S)
-            )
+            return self._start(self._wrap(connection), gtid, bqual, remaining_s)
+        except psycopg.Error as error:
+            if isinstance(error, dbapi.Error):
+                raise
+            # SQLAlchemy discards a dead connection only after an error from the engine's own driver.
+            raise dbapi.OperationalError(str(error)) from error
+
+    def _wrap(self, adapted: Any) -> DriverConnection:
+        if self._engine.dialect.driver == "asyncpg":
+            return _AsyncpgConnection(adapted)
+        return PsycopgConnection(adapted.driver_connection, is_guarded=False)
+
+    def _dial(self) -> DriverConnection:
+        # The connections of the engine's own pool belong to the application's event loop.
+        connecting = greenlet_spawn(self._engine.pool.recreate().connect)
+        try:
+            pooled = await_only(asyncio.wait_for(connecting, CONNECT_S))
         except Exception as error:
             raise psycopg.OperationalError(f"cannot connect to {self.name!r}: {error!r}") from error
         pooled.detach()
-        bridge = self._kind(pooled.dbapi_connection)
-        bridge.pooled = pooled
-        return bridge
-
-    def _pause(self, seconds: float) -> None:
-        await_only(asyncio.sleep(seconds))
+        return self._wrap(pooled.dbapi_connection)
 
 
-class _Cursor:
-    def __init__(self, bridge: _Bridge) -> None:
-        self._bridge = bridge
+class _AsyncpgConnection:
+    """An asyncpg connection inside SQLAlchemy's wrapper, as a `DriverConnection`."""
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        pass
-
-    def execute(self, sql: str, parameters: Sequence[str] | None = None, prepare: bool = False) -> None:
-        if parameters:
-            sql %= tuple(f"'{text}'" for text in parameters)  # the adapter's own names and numbers
-        self.statusmessage, self._rows = self._bridge.query(sql)
-        self.description = self._rows or None
-
-    def fetchone(self) -> tuple[Any, ...]:
-        return self._rows[0]
-
-    def fetchall(self) -> Rows:
-        return self._rows
-
-
-class _Bridge:
-    """What both drivers share. An attribute that is not defined is that of the driver's connection."""
-
-    row_factory = cursor_factory = server_cursor_factory = None
-    pooled: Any = None  # keeps SQLAlchemy from closing a connection that the adapter has opened
+    is_blocking = reads_from_snapshot = False
 
     def __init__(self, adapted: Any) -> None:
-        self._adapted = adapted  # SQLAlchemy's wrapper
-        self._driver = adapted.driver_connection
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._driver, name)
+        self.driver = adapted.driver_connection
+        self._adapted = adapted
 
     @property
-    def autocommit(self) -> bool:
+    def status(self) -> int:
+        """A failed transaction counts as INTRANS, and its next statement reports the failure."""
+        if self.driver.is_closed():
+            return TransactionStatus.UNKNOWN
+        return TransactionStatus.INTRANS if self.driver.is_in_transaction() else TransactionStatus.IDLE
+
+    @property
+    def is_autocommit(self) -> bool:
         return bool(self._adapted.autocommit)
 
-    def cursor(self, row_factory: object = None) -> _Cursor:
-        return _Cursor(self)
-
-    def query(self, sql: str) -> tuple[str, Rows]:
-        """Run statements in the transaction, which begins if there is none. Return the tag and the rows."""
-        raise NotImplementedError
-
-
-class _Psycopg(_Bridge):
     @property
-    def prepare_threshold(self) -> Any:
-        return self._driver.prepare_threshold
-
-    @prepare_threshold.setter
-    def prepare_threshold(self, threshold: int | None) -> None:
-        self._driver.prepare_threshold = threshold
-
-    def query(self, sql: str) -> tuple[str, Rows]:
-        if sql.startswith("SET") and self._driver.pgconn.transaction_status == TransactionStatus.IDLE:
-            await_only(
-                arun(begin_gen(self._driver, None, sql))
-            )  # a cursor sends BEGIN in a message of its own
-            return "SET", []
-        cursor = self._driver.cursor(row_factory=tuple_row)
-        await_only(cursor.execute(sql, prepare=False))
-        return cursor.statusmessage, [] if cursor.description is None else await_only(cursor.fetchall())
-
-    def commit(self) -> None:
-        await_only(self._driver.commit())
-
-    def rollback(self) -> None:
-        await_only(self._driver.rollback())
-
-    def tpc_commit(self, gid: str) -> None:
-        await_only(self._driver.tpc_commit(gid))
-
-    def tpc_rollback(self, gid: str) -> None:
-        await_only(self._driver.tpc_rollback(gid))
-
-    def close(self) -> None:
-        await_only(self._driver.close())
-
-
-class _Asyncpg(_Bridge):
-    prepare_threshold = isolation_level = None
-
-    def __init__(self, adapted: Any) -> None:
-        super().__init__(adapted)
-        self._has_begun = False  # as SQLAlchemy and asyncpg see it: they do not notice PREPARE TRANSACTION
-        self.server_version = self._driver.get_server_version().major * 10000
-        self.backend_pid = self._driver.get_server_pid()
-
-    @property
-    def info(self) -> Self:
-        return self
-
-    pgconn = info
-
-    @property
-    def closed(self) -> bool:
-        return bool(self._driver.is_closed())
-
-    @property
-    def deferrable(self) -> bool:
+    def is_deferrable(self) -> bool:
         return bool(self._adapted.deferrable)
 
     @property
-    def transaction_status(self) -> TransactionStatus:
-        """A failed transaction counts as INTRANS. Its next statement tells of the failure."""
-        if self.closed:
-            return TransactionStatus.UNKNOWN
-        return TransactionStatus.INTRANS if self._driver.is_in_transaction() else TransactionStatus.IDLE
+    def backend_pid(self) -> int:
+        return int(self.driver.get_server_pid())
 
     def fileno(self) -> int:
-        if self.closed:
+        if self.driver.is_closed():
             raise psycopg.OperationalError("the connection is closed")
-        return int(self._driver._transport.get_extra_info("socket").fileno())
+        return int(self.driver._transport.get_extra_info("socket").fileno())
+
+    def close(self) -> None:
+        with suppress(RuntimeError):  # its event loop is closed
+            self.driver.terminate()
+
+    def disable_prepared_statements(self) -> None:
+        """Do nothing, because only the engine's options can turn them off."""
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        with self._translating_errors():
+            if not sql.startswith(("SELECT", "SHOW")):
+                yield self.driver.execute(sql)
+                return []
+            rows: Rows = yield self._query(sql)
+            return rows
+
+    async def _query(self, sql: str) -> Rows:
+        if not self.driver.is_in_transaction():
+            # A query takes two messages, which a pooler could otherwise send to different server connections.
+            async with self.driver.transaction():
+                return await self._query(sql)
+        statement = await self.driver.prepare(sql, name="")  # an unnamed statement leaves nothing behind
+        return [[value or "" for value in row] for row in await statement.fetch()]
+
+    def begin(self, settings: str) -> Flow[None]:
+        with self._translating_errors():
+            # SQLAlchemy has no public method that begins a transaction at the engine's isolation level.
+            yield self._adapted._start_transaction()
+            yield self.driver.execute(settings)
+
+    def prepare(self, sql: str) -> Flow[None]:
+        # Neither SQLAlchemy nor asyncpg notices that the transaction has ended, so give them an empty one to roll back.
+        with self._translating_errors():
+            yield self.driver.execute(f"{sql}; BEGIN")
+        try:
+            yield from self.rollback()
+        except psycopg.Error:
+            self.close()
+
+    def commit(self) -> Flow[None]:
+        with self._translating_errors():
+            yield self._adapted.commit()
+
+    def rollback(self) -> Flow[None]:
+        with self._translating_errors():
+            yield self._adapted.rollback()
+            # If SQLAlchemy had already rolled back, it has sent nothing this time.
+            if self.driver.is_in_transaction():
+                yield self.driver.execute("ROLLBACK")
 
     @contextmanager
-    def _translating(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:
+            sqlstate = getattr(error, "sqlstate", None) or ""
+            if not sqlstate or sqlstate.startswith(("08", "57P")):
+                self.close()  # asyncpg may not have noticed yet that the server is gone
             try:
-                kind = psycopg.errors.lookup(getattr(error, "sqlstate", None) or "")
+                kind = psycopg.errors.lookup(sqlstate)
             except KeyError:
                 kind = psycopg.OperationalError
-            if not hasattr(error, "sqlstate") or (kind.sqlstate or "").startswith(("08", "57P")):
-                self.close()  # asyncpg may not have noticed yet that the server is gone
             raise kind(str(error)) from error
-
-    def _begin(self) -> None:
-        if not self._driver.is_in_transaction():
-            # Justification: SQLAlchemy has no public method that begins with the engine's isolation level.
-            await_only(
-                self._driver.execute("BEGIN") if self._has_begun else self._adapted._start_transaction()
-            )
-            self._has_begun = True
-
-    def query(self, sql: str) -> tuple[str, Rows]:
-        with self._translating():
-            self._begin()
-            if not sql.startswith(("SELECT", "SHOW")):
-                return await_only(self._driver.execute(sql)), []
-            statement = await_only(self._driver.prepare(sql, name=""))  # unnamed: it leaves nothing behind
-            return "SELECT", [tuple(row) for row in await_only(statement.fetch())]
-
-    def commit(self) -> None:
-        with self._translating():
-            self._has_begun = False
-            self._adapted.commit()
-
-    def rollback(self) -> None:
-        with self._translating():
-            if self._has_begun:
-                self._begin()  # or the server would log a warning
-            self._has_begun = False
-            self._adapted.rollback()
-            if self._driver.is_in_transaction():  # SQLAlchemy had rolled back before, so it sent nothing
-                await_only(self._driver.execute("ROLLBACK"))
-
-    def tpc_commit(self, gid: str, verb: str = "COMMIT") -> None:
-        self.rollback()
-        with self._translating():
-            await_only(self._driver.execute(f"{verb} PREPARED '{gid}'"))
-
-    def tpc_rollback(self, gid: str) -> None:
-        self.tpc_commit(gid, "ROLLBACK")
-
-    def close(self) -> None:
-        self._driver.terminate()
-
-    def finish(self) -> None:
-        with suppress(RuntimeError):  # its event loop is closed
-            self.close()

@@ -1,18 +1,22 @@
-"""Parts that the database adapters share: resources, branches, idle connections, and flows.
+"""
+The parts that the database adapters share: resources, branches, idle connections and flows.
 
-A *flow* is code for a driver that has a blocking and an asynchronous flavour: a generator that yields what a driver's
-method returned. `run` and `arun` run it.
+A *flow* is code for a driver that has a blocking and an asynchronous flavour. It is a generator that yields whatever the
+driver's methods return, and `run` or `arun` runs it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import re
 import threading
 import time
 from asyncio import AbstractEventLoop
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from enum import Enum
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from coordlib import fork
@@ -20,12 +24,12 @@ from coordlib.config import plain_name
 from coordlib.errors import FlavourError, UsageError, invariant
 from coordlib.ops.parallel import Stages
 from coordlib.ops.tasks import wait_in_loop
-from coordlib.txn.branches import Vote
+from coordlib.txn.branches import BranchHeuristic, BranchUnknown, Finish, ResourceBusy, Vote
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
-from coordlib.txn.resources.watchdog import watchdog
+from coordlib.txn.resources.watchdog import GRACE_SECONDS, connect_in_time, watchdog, watching
 
 __all__ = [
-    "ATTEMPT_PAUSE_S",
+    "ANSWER_S",
     "CONNECT_S",
     "HAS_ENDED",
     "BranchBase",
@@ -33,31 +37,31 @@ __all__ = [
     "Flow",
     "IdleConnections",
     "LoopBranch",
+    "Phase",
     "PooledResource",
     "ResourceBase",
-    "ResourceBusy",
+    "Rows",
     "arun",
-    "attempts",
     "check_configure",
+    "cleaning_up",
     "error_of",
     "missing_driver",
     "run",
     "stages_of",
 ]
 
+log = logging.getLogger("coordlib")
+
 HAS_ENDED: Final = "this connection was lent to a transaction that has ended"
+
 CONNECT_S: Final = 5
-"""Time to connect, if the application sets none."""
+"""The timeout for connecting, unless the application has set its own."""
 
-ATTEMPT_PAUSE_S: Final = 0.05
-_OUTCOME_S: Final = 5.0
-"""Least time to search for the outcome of a one-phase commit whose connection broke."""
-
-_RECOVERY_S: Final = 10.0
-"""Time for one search in a database, or for the end of one branch."""
+ANSWER_S: Final = 5.0
+"""The timeout for work outside of a transaction, such as a search or finishing a prepared branch."""
 
 _LOOP_S: Final = 10.0
-"""Time for the event loop of an asynchronous branch to end it, after the transaction's timeout."""
+"""The time after a transaction's timeout in which the event loop of an asynchronous branch must finish it."""
 
 T = TypeVar("T")
 C = TypeVar("C")
@@ -68,9 +72,8 @@ E = TypeVar("E", bound=BaseException)
 Flow = Generator[Any, Any, T]
 """Yields what a driver's method returned: the result if the driver blocks, an awaitable if it does not."""
 
-
-class ResourceBusy(Exception):
-    """The branch cannot be ended now: another process is ending it, or its connection is still open. Try again later."""
+Rows = list[list[str]]
+"""The result of a query as text. NULL is the empty string."""
 
 
 # --- flows ------------------------------------------------------------------------------------------------
@@ -123,10 +126,7 @@ def missing_driver(module: str, needs: str, extra: str) -> ImportError:
 
 
 def check_configure(name: str, configure: object) -> None:
-    """
-    Raises:
-        FlavourError: Nobody would await it.
-    """
+    """Raise `FlavourError` if `configure` is an `async def`, which would never be awaited."""
     if inspect.iscoroutinefunction(configure):
         raise FlavourError(f"configure of {name!r} is for blocking connections, and cannot be an `async def`")
 
@@ -139,17 +139,14 @@ def error_of(kind: type[E], error: BaseException) -> E | None:
     return found
 
 
-def attempts(remaining_s: float) -> Iterator[None]:
-    """
-    Yield once for each attempt to find a lost outcome, for `remaining_s` or a few seconds.
-
-    The caller pauses for `ATTEMPT_PAUSE_S` after a failed attempt.
-    """
-    seconds = max(_OUTCOME_S, remaining_s)
-    count, until = seconds / ATTEMPT_PAUSE_S, time.monotonic() + seconds  # connecting takes time, too
-    while count > 0 and time.monotonic() < until:
-        count -= 1
+@contextmanager
+def cleaning_up(name: str) -> Iterator[None]:
+    """Log errors in work that follows the end of a branch. If they were raised, a known outcome would look uncertain."""
+    try:
         yield
+    except Exception:
+        extra = {"event": "transaction.cleanup-failed"}
+        log.exception("a branch in %r has ended, but cleaning up after it failed", name, extra=extra)
 
 
 _SAVEPOINTS: Final = re.compile(
@@ -161,7 +158,7 @@ _SAVEPOINTS: Final = re.compile(
 
 class Failures:
     """
-    The failed statements of a transaction, for databases that undo only the failed statement and go on.
+    The failed statements of a transaction, for databases that undo only the failed statement and continue.
 
     A failure no longer counts after a rollback to a savepoint that was set before it.
     """
@@ -172,12 +169,12 @@ class Failures:
         self._failed_at = 0  # number of savepoints when the statement failed
 
     def note(self, error: Exception) -> None:
-        """A statement failed."""
+        """Record a statement that has failed."""
         if self.error is None:
             self.error, self._failed_at = error, len(self._savepoints)
 
     def statement(self, sql: str) -> None:
-        """A statement succeeded."""
+        """Record a statement that has succeeded."""
         found = _SAVEPOINTS.match(sql)
         if found is None:
             return
@@ -192,11 +189,11 @@ class Failures:
                 self.error = None
 
     def problem(self) -> str | None:
-        """Why the transaction must not commit, or None."""
+        """Return the reason why the transaction must not commit, or None."""
         if self.error is None:
             return None
         return (
-            f"a statement failed in it ({self.error}), and the application went on. To ignore an error, run the statement "
+            f"a statement failed in it ({self.error}), and the application continued. To ignore an error, run the statement "
             "in a savepoint and roll back to it"
         )
 
@@ -231,8 +228,17 @@ class ResourceBase:
             raise UsageError(f"resource {self._name!r} is not open: register it with the cluster first")
         return self._cluster
 
+    def open(self, cluster: bytes) -> None:
+        """
+        Take responsibility for the prepared branches of a cluster, given by its `gtid.cluster_tag`.
+
+        This does not connect, so that an application can start while its database is down. The server's settings are checked
+        at the first use, which raises `ConfigError` if one is wrong.
+        """
+        self._cluster = cluster
+
     def is_mine(self, bqual: bytes) -> bool:
-        """Whether a branch of our cluster belongs to this resource."""
+        """Return True if a branch of our cluster belongs to this resource."""
         name = BranchName.unpack(bqual)
         return name is not None and name.resource_tag == self._tag
 
@@ -241,42 +247,84 @@ class ResourceBase:
         return bqual
 
 
+class Phase(Enum):
+    """The life cycle of a branch on a connection."""
+
+    ACTIVE = "active"
+    PREPARING = "preparing"  # PREPARE was sent, but its answer has not been read
+    PREPARED = "prepared"
+    ENDED = "ended"
+
+
 class BranchBase(Generic[R, C]):
     """
     A branch on one connection.
 
     Attributes:
-        connection: For the application's statements.
+        connection: The connection for the application's statements.
     """
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
-    """Attributes of the connection that the application may set. The next transaction gets them as this one did."""
+    """The attributes that the application may set on a connection of the resource. They are reset for the next transaction."""
 
     def __init__(
         self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> None:
         self.resource = resource
         self.connection = connection
+        self.gtid = gtid
         self.bqual = bqual
-        self._gtid = gtid
-        self._remaining_s = remaining_s  # seconds until the transaction's timeout
-        self._state = "active"
-        self._options = {name: getattr(connection, name) for name in self.OPTIONS}
+        self.phase = Phase.ACTIVE
+        self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
+        self._watched = 0  # the number from the watchdog
+        self._options = {
+            name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)
+        }
+
+    def __repr__(self) -> str:
+        return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}, {self.phase.value}>"
+
+    def _remaining_ms(self) -> int:
+        """Return the time until the timeout as a setting for a database, where 0 would mean no limit."""
+        return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
+
+    def _watch_socket(self, descriptor: int) -> None:
+        self._watched = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
+
+    def _unwatch(self) -> None:
+        watchdog.get().unwatch(self._watched)
 
     def _restore_options(self) -> None:
-        """Undo the application's settings, before the connection goes back to the pool."""
         for name, value in self._options.items():
             setattr(self.connection, name, value)
 
-    def __repr__(self) -> str:
-        return f"<branch of {text_of(self._gtid)} in {self.resource.name!r}, {self._state}>"
+    def _release(self) -> None:
+        """Make the connection ready for its next user."""
+        raise NotImplementedError
+
+    def _end(self) -> None:
+        self.phase = Phase.ENDED
+        with cleaning_up(self.resource.name):
+            self._release()
+
+    def _end_as(self, finish: Finish, commit: bool) -> None:
+        """End a branch that was asked to prepare. Raise `BranchHeuristic` unless it has finished as decided."""
+        # If the answer to PREPARE was lost, a branch that has left no trace was simply never prepared.
+        was_never_prepared = self.phase is Phase.PREPARING and finish is Finish.HAZARD
+        self._end()
+        if finish not in (Finish.DONE, Finish.ALREADY) and not was_never_prepared:
+            outcome = "commit" if commit else "rollback"
+            raise BranchHeuristic(finish, f"{self!r}: the decision is {outcome}, found {finish.value}")
+
+    def _unknown(self, reason: str) -> BranchUnknown:
+        return BranchUnknown(f"COMMIT in {self.resource.name!r} may or may not have taken effect: {reason}")
 
 
 class LoopBranch:
     """
-    The blocking methods of a branch whose connection belongs to an event loop. Recovery finishes it if that is gone.
+    The blocking methods of a branch whose connection belongs to an event loop. If that loop is gone, recovery takes over.
 
-    Other threads call them, and wait for the event loop: a service's branches end this way.
+    Other threads call these methods and wait for the event loop. The branches of a service are finished this way.
     """
 
     _loop: AbstractEventLoop
@@ -300,7 +348,7 @@ class LoopBranch:
     def _wait(self, method: str) -> object:
         if asyncio._get_running_loop() is not None:
             raise FlavourError(f"the connection of {self!r} is asynchronous: await {method}()")
-        # With a limit, because a loop that does not run any more need not be closed.
+        # The wait needs a limit, because a loop may stop running without being closed.
         return wait_in_loop(getattr(self, method)(), self._loop, self._remaining_s() + _LOOP_S)
 
 
@@ -350,98 +398,99 @@ class PooledResource(ResourceBase, Generic[C, B]):
     """
     A database server as a resource, with idle connections of its own.
 
+    The pool never makes a caller wait: if no connection is idle, it opens a new one.
+
     Args:
-        driver: The driver's module, with the errors of PEP 249.
-        begin_branch: Begins a branch: (resource, connection, gtid, bqual, remaining_s, owns_connection=...).
+        lost: The driver's error for a connection that is lost or could not be opened.
     """
 
-    def __init__(self, name: str, driver: Any, begin_branch: Callable[..., B]) -> None:
+    def __init__(self, name: str, lost: type[Exception], idle_max: int) -> None:
         super().__init__(name)
-        self._driver = driver
-        self._begin_branch = begin_branch
-
-    def _check_options(self, connect: object, parameters: Iterable[str]) -> None:
-        """
-        Raises:
-            UsageError: An option would be ignored.
-        """
-        if connect is not None and (ignored := ", ".join(parameters)):
-            raise UsageError(
-                f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function"
-            )
+        self._lost = lost
+        self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
 
     def _connect(self) -> C:
-        raise NotImplementedError
-
-    def _take(self) -> C | None:
-        """Return an idle connection that is fit for use."""
-        raise NotImplementedError
-
-    def _give(self, connection: C) -> None:
-        """Take back a connection that is not used any more."""
         raise NotImplementedError
 
     def _close(self, connection: C) -> None:
         raise NotImplementedError
 
-    def _file(self, connection: C) -> int:
-        """Return the file number of the connection's socket."""
+    def _fileno(self, connection: C) -> int:
         raise NotImplementedError
+
+    def _begin_on(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """Begin a branch that returns the connection to `_idle` when it ends."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Close the idle connections. Live branches keep theirs."""
+        self._idle.clear()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
         """
         Begin a branch on one of the resource's own connections.
 
         Args:
-            remaining_s: Returns the seconds until the transaction's timeout.
+            remaining_s: Returns the number of seconds until the transaction's timeout.
 
         Raises:
-            Exception: The driver's error if it cannot connect.
+            ConfigError: A setting of the server is wrong. The message names it.
+            Exception: The driver's error if the server cannot be reached.
         """
         self.check_bqual(bqual)
-        while (connection := self._take()) is not None:
-            try:
-                return self._begin_branch(self, connection, gtid, bqual, remaining_s, owns_connection=True)
-            except self._driver.Error:
-                self._close(connection)  # the server had closed it while it was idle
-            except UsageError:
-                self._close(connection)  # a thread has begun a statement just as the last transaction ended
-            except BaseException:
-                self._close(connection)
-                raise
-        connection = self._connect()
-        try:
-            return self._begin_branch(self, connection, gtid, bqual, remaining_s, owns_connection=True)
-        except BaseException:
-            self._close(connection)
-            raise
+        return self._attempt(lambda each: self._begin_on(each, gtid, bqual, remaining_s), remaining_s)
 
     def _with_connection(self, work: Callable[[C], T]) -> T:
-        """Call `work` with an idle connection. If that is broken or there is none, call it with a new one."""
-        idle = self._take()
-        if idle is not None:
-            try:
-                return self._work_on(idle, work)
-            except self._driver.OperationalError:
-                pass
-        return self._work_on(self._connect(), work)
+        """Call `work` with a connection. If the server does not answer within `ANSWER_S`, the driver raises its error."""
 
-    def _work_on(self, connection: C, work: Callable[[C], T]) -> T:
+        def watched(connection: C) -> T:
+            with watching(self._fileno(connection), ANSWER_S):
+                result = work(connection)
+            self._idle.give(connection)
+            return result
+
+        deadline = time.monotonic() + ANSWER_S
+        return self._attempt(watched, lambda: deadline - time.monotonic())
+
+    def _attempt(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
+        """Pass an idle connection to `use`. If there is none, or it is broken and there is still time, pass a new one."""
+        if (idle := self._idle.take()) is not None:
+            try:
+                return self._use(idle, use)
+            except self._lost:
+                # The others are older, so they are probably broken too. Trying each one could take a long time.
+                self._idle.clear()
+                if remaining_s() <= 0:
+                    raise
+            except UsageError:
+                pass  # a thread began a statement on it just as the previous transaction ended
+        return self._use(self._connect(), use)
+
+    def _use(self, connection: C, use: Callable[[C], T]) -> T:
         try:
-            result = self._watched(connection, work)
+            return use(connection)
         except ResourceBusy:
-            self._give(connection)  # a search may meet many such branches, and connecting is slow
+            self._idle.give(connection)  # a search may meet many such branches, and connecting is slow
             raise
         except BaseException:
             self._close(connection)
             raise
-        self._give(connection)
-        return result
 
-    def _watched(self, connection: C, work: Callable[[C], T]) -> T:
-        """Call `work`. If the server does not answer in time, the driver raises an OperationalError."""
-        watched = watchdog.get().watch(self._file(connection), _RECOVERY_S)
+    def _check_parameters(self, connect: object, parameters: Mapping[str, object]) -> None:
+        """Raise `UsageError` for a connection parameter that cannot take effect."""
+        if "autocommit" in parameters:
+            raise UsageError(
+                f"{self.name!r} does not take 'autocommit': the resource begins transactions itself"
+            )
+        if connect is not None and (ignored := ", ".join(sorted(parameters.keys() - {"connect_timeout"}))):
+            raise UsageError(
+                f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function"
+            )
+
+    def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:
+        """Call the application's function, which may have no timeout of its own."""
+        seconds = parameters.get("connect_timeout", CONNECT_S)
         try:
-            return work(connection)
-        finally:
-            watchdog.get().unwatch(watched)
+            return connect_in_time(connect, self._close, seconds or None)
+        except TimeoutError as error:
+            raise self._lost(f"connecting to {self.name!r} timed out (connect_timeout={seconds})") from error

@@ -30,6 +30,7 @@ from coordlib.txn.resources.common import (
     CONNECT_S,
     HAS_ENDED,
     IdleConnections,
+    Phase,
     ResourceBase,
     error_of,
     missing_driver,
@@ -336,7 +337,7 @@ class DjangoBranch:
     def prepare(self) -> Vote:
         vote: Vote = self._vote(self._branch.prepare)
         if vote is Vote.YES and hasattr(self._branch, "detach"):
-            self._branch.detach(self.resource.finish)
+            self._branch.detach()
             self._release()
         return vote
 
@@ -372,7 +373,7 @@ class DjangoBranch:
         try:
             return method()
         finally:
-            if self._branch._state == "ended":
+            if self._branch.phase is Phase.ENDED:
                 self._release()
 
 

@@ -1,70 +1,51 @@
-"""MariaDB 10.5 or later, through PyMySQL, with XA statements.
+"""
+MariaDB 10.5 or later, through PyMySQL, with XA statements.
 
-Traps, and how this adapter avoids them:
+The pitfalls, and how this adapter avoids them:
 
-* A prepared branch belongs to its connection while that is open. From another connection, XA COMMIT answers "unknown
-  XID", as it does for an ended branch. So each branch that wrote also inserts a row into the table `coordlib_tx`. A locking
-  read of this row tells the state: present is committed, absent is rolled back, locked is still held.
-* While a connection closes, there is a moment in which the server accepts XA COMMIT for its branch from another
-  connection, answers OK, and does nothing. The branch keeps its locks, unlisted, until the server restarts (seen with
-  10.11.19, in 1 of 300 commits right after a disconnection). So a branch holds a named lock (`GET_LOCK`), which the server
-  frees when the connection closes. Other connections touch the branch some time after that, and check the row after OK.
-* After a failed statement the transaction goes on. In this library an ignored error means a vote of NO. So the adapter
-  watches the connection's results. A rollback to an earlier savepoint clears the error.
-* The server does not tell whether a transaction wrote. So the adapter compares the session's counters of written rows.
-* Statements, waits for locks and idle sessions end at the transaction's timeout. Otherwise a process that hangs or is cut
-  off from the cluster would keep its prepared branch locked, as nobody else can end it. These are session settings, and
-  the application's connection gets its old ones back.
-* Before 10.5 the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables
-  without transactions (MyISAM, Aria) keep their changes even after a rollback.
+* A prepared branch belongs to its connection for as long as that is open. On another connection, XA COMMIT answers "unknown
+  XID", just as it does for a branch that has ended. So each branch inserts a *marker* into the table `coordlib_tx` before it
+  prepares. A locking read of that row proves the state: committed if it exists, rolled back if not, and open if it is locked.
+* While a connection closes, there is a moment in which the server accepts XA COMMIT for its branch from another connection,
+  answers OK, and does nothing. The branch then keeps its locks, unlisted, until the server restarts (seen with 10.11.19, in 1
+  of 300 commits right after a disconnection). So a branch holds a named lock (`GET_LOCK`), which the server frees when the
+  connection closes. Other connections wait for some time after that, and check the marker after the OK.
+* An error in reply to XA PREPARE or XA COMMIT does not prove that the statement had no effect, because the session may have
+  been killed just after it. Only errors that report a rollback are taken as one.
+* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter watches
+  the connection's results. A rollback to an earlier savepoint clears the error.
+* The server does not report whether a transaction has written, so the adapter compares the session's counters of written rows.
+* The server ends statements, lock waits and idle sessions at the transaction's timeout. Otherwise a process that hangs would
+  keep its prepared branch locked, since no other connection can finish it. These are session settings, which are restored
+  afterwards. The `watchdog` handles a server that has stopped answering.
+* Before 10.5, the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables without
+  transactions (MyISAM, Aria) keep their changes even after a rollback.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import hashlib
 import math
 import re
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
-from coordlib.txn.branches import (
-    BranchFailed,
-    BranchHeuristic,
-    BranchUnknown,
-    Enlistable,
-    Finish,
-    PreparedBranch,
-    Vote,
-)
-from coordlib.txn.gtid import (
-    FORMAT_ID,
-    bqual_text,
-    gtrid_of,
-    join_gtid,
-    mint_ms_of,
-    parse_bqual,
-    parse_gtrid,
-    text_of,
-)
+from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, ResourceBusy, Vote
+from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
 from coordlib.txn.resources.common import (
-    ATTEMPT_PAUSE_S,
-    CONNECT_S,
-    HAS_ENDED,
+    ANSWER_S,
     BranchBase,
     Failures,
-    IdleConnections,
+    Phase,
     PooledResource,
-    ResourceBusy,
-    attempts,
     check_configure,
     error_of,
     missing_driver,
 )
-from coordlib.txn.resources.watchdog import GRACE_SECONDS, watchdog
+from coordlib.txn.resources.watchdog import watching
 
 try:
     import pymysql
@@ -73,12 +54,10 @@ except ImportError as exc:  # pragma: no cover - the test environment has it
 from pymysql.constants import ER
 from pymysql.cursors import Cursor
 
-__all__ = ["MARKER_TABLE", "MariaDB", "MariaDBBranch"]
+from coordlib.txn.resources import pymysql_internals
+from coordlib.txn.resources.pymysql_internals import Connection
 
-if TYPE_CHECKING:
-    _Connection = pymysql.connections.Connection[Any]  # generic only in its stubs
-else:
-    _Connection = pymysql.connections.Connection
+__all__ = ["MARKER_TABLE", "MariaDB", "MariaDBBranch"]
 
 MARKER_TABLE: Final = "coordlib_tx"
 
@@ -91,16 +70,16 @@ _RMFAIL_ADVICE: Final = (
 )
 _LOCK_WAIT: Final = ER.LOCK_WAIT_TIMEOUT
 _DEADLOCK: Final = ER.LOCK_DEADLOCK
-_ROLLED_BACK: Final = (1402, 1613, 1614)  # XA_RBROLLBACK, XA_RBTIMEOUT, XA_RBDEADLOCK
+_ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # with XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
 _DENIED: Final = (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR)
-_CONFLICTS: Final = (_DEADLOCK, _LOCK_WAIT, *_ROLLED_BACK)
+_CONFLICTS: Final = (_LOCK_WAIT, *_ROLLED_BACK)
 
 _DETACHED_S: Final = 0.5
-"""Time from the end of a branch's connection until other connections may end the branch. The server needs microseconds."""
+"""How long other connections leave a branch alone after its own has closed. The server needs only microseconds."""
 
 _DETACHED_MAX: Final = 10_000
 _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
-"""Longer than the log keeps an outcome. Later questions get HAZARD."""
+"""This is longer than the log keeps an outcome. An older branch that has vanished is a HAZARD."""
 _PRUNED_MAX: Final = 10_000
 
 _CREATE: Final = (
@@ -112,7 +91,7 @@ _WRITES: Final = (
     "WHERE variable_name IN ('HANDLER_WRITE', 'HANDLER_UPDATE', 'HANDLER_DELETE')"
 )
 _SESSION: Final = (
-    "SELECT GET_LOCK(%s, 0), @@in_transaction, @@tx_isolation, "
+    f"SELECT @@in_transaction, @@tx_isolation, ({_WRITES}), "
     "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@max_statement_time, @@wait_timeout"
 )
 
@@ -126,66 +105,59 @@ class _Timeouts(NamedTuple):
     idle_s: int
 
 
-class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connection, _Connection]):
+class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection, Connection]):
     """
-    A MariaDB database as a resource. It keeps idle connections of its own, also for recovery.
+    A MariaDB database as a resource. It keeps idle connections of its own, which recovery also uses.
+
+    ```python
+    stock = cluster.resource(MariaDB("stock", host="db", user="shop", database="shop"))
+    with cluster.transaction() as tx, tx.enlist(stock).cursor() as cursor:
+        cursor.execute("UPDATE stock SET pieces = pieces - 1")
+    ```
 
     Args:
-        name: The same on every node that reaches this database.
-        connect: Makes a connection. Use it instead of `parameters`.
+        name: The name of the resource, which must be the same in every process that uses this database.
+        connect: A function that returns a new connection, as an alternative to `parameters`. It runs on another thread.
         configure: Called with each new connection.
-        idle_max: Most idle connections to keep.
-        has_markers: Whether branches that wrote leave a row in the table `coordlib_tx`. `open` creates it, if it has the
-            privilege. Without the table, a branch that vanished is a HAZARD, and the outcome of a one-phase commit whose
-            connection broke is unknown.
-        is_durable: False accepts settings that may lose prepared branches at a power failure.
-        parameters: For `pymysql.connect`, `database` among them. `connect_timeout` is 5 s by default.
+        idle_max: The maximum number of idle connections to keep.
+        has_markers: Whether prepared branches leave a row in the table `coordlib_tx`, which is created at the first use if the
+            user has the privilege. Without the table, a prepared branch that has vanished is a HAZARD.
+        is_durable: False accepts settings that may lose prepared branches in a power failure.
+        parameters: As for `pymysql.connect`, including `database`. `connect_timeout` is 5 s by default, and also applies to
+            `connect`.
     """
 
     def __init__(
         self,
         name: str,
         *,
-        connect: Callable[[], _Connection] | None = None,
-        configure: Callable[[_Connection], object] | None = None,
+        connect: Callable[[], Connection] | None = None,
+        configure: Callable[[Connection], object] | None = None,
         idle_max: int = 8,
         has_markers: bool = True,
         is_durable: bool = True,
         **parameters: Any,
     ) -> None:
-        super().__init__(name, pymysql, MariaDBBranch)
-        if "autocommit" in parameters:
-            raise UsageError(f"{name!r} does not take 'autocommit': the resource begins transactions itself")
-        self._check_options(connect, parameters)
+        super().__init__(name, pymysql.OperationalError, idle_max)
+        self._check_parameters(connect, parameters)
         check_configure(name, configure)
         self._parameters = parameters
-        self._new = connect or (lambda: _dial(parameters))
+        self._custom_connect = connect
         self._configure = configure
         self._has_markers = has_markers
         self._is_durable = is_durable
-        self._idle: IdleConnections[_Connection] = IdleConnections(idle_max, self._close)
-        self._detached: dict[
-            tuple[bytes, bytes], float
-        ] = {}  # when a branch was first seen without its connection
+        self._is_checked = False
+        self._markers = ""  # the qualified name of the marker table, if there is one
+        # When each (gtid, bqual) was first seen without its connection.
+        self._detached: dict[tuple[bytes, bytes], float] = {}
 
     def open(self, cluster: bytes) -> None:
-        """
-        Check that the database can prepare, and take over the prepared branches of `cluster` (`gtid.cluster_tag`).
+        super().open(cluster)
+        self._idle.clear()  # new connections run the checks
+        self._is_checked = False
 
-        Raises:
-            ConfigError: A setting or a privilege is wrong; the message names it.
-            pymysql.OperationalError: The database cannot be reached.
-        """
-        connection = self._connect()
-        try:
-            self._check(connection)
-        except BaseException:
-            self._close(connection)
-            raise
-        self._cluster = cluster
-        self._give(connection)
-
-    def _check(self, connection: _Connection) -> None:
+    def _check(self, connection: Connection) -> None:
+        """Raise `ConfigError` unless the server can prepare branches, and create the marker table if it is missing."""
         version, flushes, database, is_replica = _row(
             connection, "SELECT VERSION(), @@innodb_flush_log_at_trx_commit, DATABASE(), @@read_only"
         )
@@ -213,11 +185,14 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
             ) from exc
         if flushes not in (1, 3) and self._is_durable:
             raise ConfigError(
-                f"{self.name!r} has innodb_flush_log_at_trx_commit = {flushes} and may lose prepared branches at a power "
+                f"{self.name!r} has innodb_flush_log_at_trx_commit = {flushes} and may lose prepared branches in a power "
                 "failure: set it to 1, or pass is_durable=False for a test server"
             )
-        if not self._has_markers:
-            return
+        if self._has_markers:
+            self._markers = self._ensure_marker_table(connection, database)
+        self._is_checked = True
+
+    def _ensure_marker_table(self, connection: Connection, database: str | None) -> str:
         if database is None:
             raise ConfigError(
                 f"{self.name!r} has no database selected, and needs one for the table {MARKER_TABLE}: "
@@ -238,13 +213,11 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
                     f"GRANT SELECT, INSERT, DELETE ON {database}.{MARKER_TABLE} TO {self._parameters.get('user')!r}. "
                     "Or pass has_markers=False, and check every branch in doubt by hand"
                 ) from denied
-
-    def close(self) -> None:
-        """Close the idle connections. Live branches keep theirs."""
-        self._idle.clear()
+        # A branch's connection may have selected another database, but recovery looks for the marker in this one.
+        return f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Whether the same transaction may succeed the next time: after a deadlock, or a wait that was too long."""
+        """Return True for a deadlock or a lock wait that timed out, after which another run may succeed."""
         found = error_of(pymysql.MySQLError, error)
         if found is not None and _code(found) == ER.SP_DOES_NOT_EXIST and found.__context__ is not None:
             # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
@@ -254,10 +227,10 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
     # -- branches
 
     def enlist(
-        self, connection: _Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+        self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> MariaDBBranch:
         """
-        Begin a branch on the application's connection. It is idle again when the branch has ended.
+        Begin a branch on the application's connection, which is idle again when the branch has ended.
 
         Raises:
             UsageError: The connection is in a transaction.
@@ -266,7 +239,23 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
         if not isinstance(connection, pymysql.connections.Connection):
             raise FlavourError(f"enlist() takes a pymysql Connection, got {type(connection).__name__}")
         self.check_bqual(bqual)
+        if not self._is_checked:
+            self._idle.give(self._connect())
         return MariaDBBranch(self, connection, gtid, bqual, remaining_s)
+
+    def _begin_on(
+        self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> MariaDBBranch:
+        return MariaDBBranch(self, connection, gtid, bqual, remaining_s, self._idle.give)
+
+    def xid(self, gtid: bytes, bqual: bytes) -> str:
+        """Return the name of a branch as XA statements take it."""
+        gtrid, branch = gtrid_of(self.cluster, gtid), bqual_text(bqual)
+        return f"X'{gtrid.encode().hex()}',X'{branch.encode().hex()}',{FORMAT_ID}"
+
+    def insert_marker(self, connection: Connection, gtid: bytes, bqual: bytes) -> None:
+        if self._has_markers:
+            _execute(connection, f"INSERT INTO {self._markers} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
 
     # -- recovery
 
@@ -299,12 +288,12 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
         )
 
     def _finish_from_elsewhere(
-        self, connection: _Connection, gtid: bytes, bqual: bytes, commit: bool
+        self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool
     ) -> Finish:
         """Finish a branch that was prepared on another connection."""
         if self._has_markers:
-            with contextlib.suppress(ResourceBusy):  # the row is locked: the branch is still prepared
-                return self._how_it_ended(connection, gtid, bqual, commit)
+            with contextlib.suppress(ResourceBusy):  # the marker is locked, so the branch is still open
+                return Finish.found(self._was_committed(connection, gtid, bqual), commit)
         key, now = (gtid, bqual), time.monotonic()
         if _row(connection, "SELECT IS_USED_LOCK(%s)", (_lock_name(gtid, bqual),))[0] is not None:
             self._detached.pop(key, None)
@@ -313,359 +302,285 @@ class MariaDB(PooledResource[_Connection, "MariaDBBranch"], Enlistable[_Connecti
             self._detached.clear()
         if now - self._detached.setdefault(key, now) < _DETACHED_S:
             raise ResourceBusy("the branch's connection has just closed")
-        finish = self._finish_on(connection, gtid, bqual, commit)
-        if finish is Finish.DONE and self._has_markers and _is_marked(connection, gtid, bqual) is not commit:
+        finish = self.finish_on(connection, gtid, bqual, commit)
+        if finish is Finish.DONE and self._has_markers and self._is_marked(connection, gtid, bqual) != commit:
             finish = Finish.HAZARD
         self._detached.pop(key, None)
         return finish
 
-    def _finish_on(self, connection: _Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
-        verb = "COMMIT" if commit else "ROLLBACK"
+    def finish_on(self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
+        """Like `finish`, but on the given connection and without waiting for the branch's own connection to close."""
         try:
-            _execute(connection, f"XA {verb} {self._xid(gtid, bqual)}")
+            _execute(connection, f"XA {'COMMIT' if commit else 'ROLLBACK'} {self.xid(gtid, bqual)}")
         except pymysql.MySQLError as exc:
             if _code(exc) != _NOTA:
                 raise
-            return self._how_it_ended(connection, gtid, bqual, commit)
+            return Finish.found(self._was_committed(connection, gtid, bqual), commit)
         return Finish.DONE
 
-    def _how_it_ended(self, connection: _Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
+    def _was_committed(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool | None:
         """
-        Tell how a branch ended that this connection cannot see.
+        Return whether a branch that this connection cannot see has committed, or None if there is no proof.
 
         Raises:
-            ResourceBusy: It is still prepared, on another connection.
+            ResourceBusy: It is still open on another connection.
         """
         if not self._has_markers:
             if any((gtid, bqual) == (found.gtid, found.bqual) for found in self.prepared()):
                 raise ResourceBusy("the branch's connection is still open")
-            return Finish.HAZARD
-        was_committed = _is_marked(connection, gtid, bqual)
-        if not was_committed:
-            horizon = _row(connection, f"SELECT MAX(bqual) FROM {MARKER_TABLE} WHERE gtid = ''")[0]
-            if horizon is not None and gtid < horizon:
-                return Finish.HAZARD  # its marker may have been pruned
-        if was_committed:
-            return Finish.ALREADY if commit else Finish.HEURISTIC_COMMIT
-        return Finish.HEURISTIC_ROLLBACK if commit else Finish.ALREADY
+            return None
+        if self._is_marked(connection, gtid, bqual):
+            return True
+        horizon, is_replica = _row(
+            connection, f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''"
+        )
+        if is_replica:
+            raise pymysql.OperationalError(
+                ER.OPTION_PREVENTS_STATEMENT,
+                "the server is read-only, so it may be a replica that lacks the branch",
+            )
+        # Before the horizon, the marker may have been pruned.
+        return None if horizon is not None and gtid < horizon else False
+
+    def _is_marked(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool:
+        """Return True if the branch's marker is committed. Raise `ResourceBusy` if it is locked."""
+        key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
+        try:
+            row = _row(connection, f"SELECT 1 FROM {self._markers} WHERE {key} LOCK IN SHARE MODE NOWAIT")
+        except pymysql.MySQLError as exc:
+            if _code(exc) not in (_LOCK_WAIT, _DEADLOCK):
+                raise
+            raise ResourceBusy("the branch's connection is still open") from exc
+        return row is not None
 
     # -- connections
 
-    def _xid(self, gtid: bytes, bqual: bytes) -> str:
-        gtrid, branch = gtrid_of(self.cluster, gtid), bqual_text(bqual)
-        return f"X'{gtrid.encode().hex()}',X'{branch.encode().hex()}',{FORMAT_ID}"
-
-    def _connect(self) -> _Connection:
-        connection = self._new()
+    def _connect(self) -> Connection:
+        if self._custom_connect is None:
+            connection = pymysql_internals.connect(**self._parameters)
+        else:
+            connection = self._call_connect(self._custom_connect, self._parameters)
         try:
-            # XA START fails in a transaction, and without autocommit any SELECT begins one.
-            connection.autocommit(True)
-            if self._configure is not None:
-                self._configure(connection)
+            with watching(self._fileno(connection), ANSWER_S):
+                # XA START fails inside a transaction, and without autocommit any SELECT begins one.
+                connection.autocommit(True)
+                if self._configure is not None:
+                    self._configure(connection)
+                if not self._is_checked:
+                    self._check(connection)
         except BaseException:
             self._close(connection)
             raise
         return connection
 
-    def _give(self, connection: _Connection) -> None:
-        self._idle.give(connection)
-
-    def _take(self) -> _Connection | None:
-        return self._idle.take()
-
-    def _close(self, connection: _Connection) -> None:
+    def _close(self, connection: Connection) -> None:
         if connection.open:
             connection.close()
 
-    def _file(self, connection: _Connection) -> int:
-        """
-        Raises:
-            pymysql.OperationalError: The connection is closed.
-        """
-        found = connection.__dict__.get("_sock")
-        if found is None:
-            raise pymysql.OperationalError(2006, "the connection is closed")
-        file: int = found.fileno()
-        return file
+    def _fileno(self, connection: Connection) -> int:
+        return pymysql_internals.fileno(connection)
 
 
-class MariaDBBranch(BranchBase[MariaDB, _Connection]):
-    """A branch on one connection."""
+class MariaDBBranch(BranchBase[MariaDB, Connection]):
+    """
+    A branch on one connection.
+
+    Args:
+        give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
+    """
 
     OPTIONS = ("cursorclass",)
 
     def __init__(
         self,
         resource: MariaDB,
-        connection: _Connection,
+        connection: Connection,
         gtid: bytes,
         bqual: bytes,
         remaining_s: Callable[[], float],
-        *,
-        owns_connection: bool = False,
+        give_back: Callable[[Connection], None] | None = None,
     ) -> None:
-        # States: active; idle (after XA END), preparing, prepared, ended.
         super().__init__(resource, connection, gtid, bqual, remaining_s)
-        self._owns_connection = owns_connection  # give it back to the resource at the end
-        self._xid = resource._xid(gtid, bqual)
+        self._give_back = give_back
+        self._xid = resource.xid(gtid, bqual)
         self._lock = _lock_name(gtid, bqual)
-        self._watched = watchdog.get().watch(resource._file(connection), remaining_s() + GRACE_SECONDS)
+        self._watch_socket(pymysql_internals.fileno(connection))
         try:
             self._begin()
         except BaseException:
-            watchdog.get().unwatch(self._watched)
+            self._unwatch()
             raise
+        self._statements = _StatementWatch(connection)
 
     def _begin(self) -> None:
-        resource, connection, remaining_s = self.resource, self.connection, self._remaining_s
-        is_locked, is_in_transaction, self._isolation, *timeouts = _row(connection, _SESSION, (self._lock,))
-        if not is_locked:
-            raise ResourceBusy(f"another connection to {resource.name!r} has a branch with this name")
+        is_in_transaction, self._isolation, self._writes_before, *timeouts = _row(self.connection, _SESSION)
         if is_in_transaction:
-            _execute(connection, "DO RELEASE_LOCK(%s)", (self._lock,))
             raise UsageError(
-                f"a connection to {resource.name!r} is in a transaction of its own: commit or roll back before enlisting"
+                f"a connection to {self.resource.name!r} is in a transaction of its own: commit or roll back before enlisting"
             )
         self._timeouts_before = before = _Timeouts(*timeouts)
-        left_s = max(1, math.ceil(remaining_s()))
-        self._set_timeouts(
-            _Timeouts(
-                min(before.row_lock_s, left_s),
-                min(before.table_lock_s, left_s),
-                min(float(before.statement_s) or left_s, max(remaining_s(), 0.001)),
-                min(before.idle_s, left_s),
-            )
+        remaining_s = self._remaining_ms() / 1000
+        whole_s = math.ceil(remaining_s)
+        limited = _Timeouts(
+            min(before.row_lock_s, whole_s),
+            min(before.table_lock_s, whole_s),
+            min(float(before.statement_s) or remaining_s, remaining_s),
+            min(before.idle_s, whole_s),
         )
-        self._writes_before = _row(connection, _WRITES)[0]
-        _execute(connection, f"XA START {self._xid}")
-        self._watch = _StatementWatch(connection)
+        try:
+            self._set_session(limited, f"GET_LOCK('{self._lock}', 0)")
+            _execute(self.connection, f"XA START {self._xid}")
+        except BaseException:
+            self._disconnect()  # it must not be used with the branch's settings
+            raise
 
     @property
     def is_connected(self) -> bool:
         return self.connection.open
 
     def has_snapshot(self) -> bool:
-        # The server does not tell it. Even an INSERT takes the snapshot, if a trigger reads.
-        return self._isolation == "REPEATABLE-READ" and self._watch.has_used_tables
+        # The server does not report this. Even an INSERT takes the snapshot if one of its triggers reads.
+        return self._isolation == "REPEATABLE-READ" and self._statements.has_used_tables
 
     def prepare(self) -> Vote:
-        if not self._end_statements():
-            self._commit_unprepared()
+        if not self._end_statements(will_prepare=True):
+            self._commit_unprepared(may_have_written=False)
             return Vote.READ_ONLY
-        self._state = "preparing"
+        self.phase = Phase.PREPARING
         try:
             _execute(self.connection, f"XA PREPARE {self._xid}")
         except pymysql.MySQLError as exc:
-            if not self.connection.open:
+            if _code(exc) not in _ROLLED_BACK:
                 raise  # it may be prepared
-            self._state = "idle"
             self._rollback_unprepared()
             raise BranchFailed(f"{self.resource.name!r} refused to prepare: {_text(exc)}") from exc
-        self._state = "prepared"
+        self.phase = Phase.PREPARED
         return Vote.YES
 
     def commit_one_phase(self) -> None:
-        has_written = self._end_statements()
-        try:
-            self._commit_unprepared()
-        except pymysql.MySQLError as exc:
-            if self.connection.open:
-                self._rollback_unprepared()
-                raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
-            self._end()
-            self._find_outcome(exc, has_written)
+        self._end_statements(will_prepare=False)
+        self._commit_unprepared(may_have_written=True)
 
     def commit(self) -> None:
-        if self._state == "ended":
-            return
-        invariant(self._state == "prepared", "cannot commit: branch is %s", self._state)
-        self._finish(True)
+        if self.phase is not Phase.ENDED:
+            invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
+            self._finish(True)
 
     def rollback(self) -> None:
-        if self._state in ("active", "idle"):
+        if self.phase is Phase.ACTIVE:
             self._rollback_unprepared()
-        elif self._state != "ended":
+        elif self.phase is not Phase.ENDED:
             self._finish(False)
 
     def abandon(self) -> None:
-        """See `Branch`. Closing rolls back, unless the branch is prepared."""
-        if self._state != "ended" and not self._owns_connection:
-            # Justification: after the public `close`, that of the application would raise.
-            self.connection._force_close()  # type: ignore[attr-defined]
+        """See `Branch`. Closing the connection rolls the branch back, unless it is prepared."""
+        if self.phase is not Phase.ENDED and self._give_back is None:
+            self._disconnect()
 
     # -- the vote
 
-    def _end_statements(self) -> bool:
+    def _end_statements(self, *, will_prepare: bool) -> bool:
         """
-        End the application's part of the branch, and insert the marker if it wrote. Return whether it wrote.
+        End the application's part of the branch. Return True if it must be prepared, in which case it now has its marker.
 
         Raises:
-            BranchFailed: A statement had failed. The branch has rolled back.
+            BranchFailed: A statement has failed, and the branch has been rolled back.
         """
-        invariant(self._state == "active", "cannot vote: branch is %s", self._state)
+        invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         connection, name = self.connection, self.resource.name
-        problem, cause = self._watch.problem(), self._watch.error
-        self._watch.end()
+        problem, cause = self._statements.problem(), self._statements.error
+        self._statements.end()
         try:
             if problem is None:
-                has_written: bool = _row(connection, _WRITES)[0] != self._writes_before
-                if has_written and self.resource._has_markers:
-                    _execute(
-                        connection, f"INSERT INTO {MARKER_TABLE} VALUES (%s, %s)", (self._gtid, self.bqual)
-                    )
+                must_prepare: bool = will_prepare and _row(connection, _WRITES)[0] != self._writes_before
+                if must_prepare:
+                    self.resource.insert_marker(connection, self.gtid, self.bqual)
                 _execute(connection, f"XA END {self._xid}")
-                self._state = "idle"
-                return has_written
+                return must_prepare
         except pymysql.MySQLError as exc:
             problem, cause = _text(exc), exc
         self._rollback_unprepared()
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
 
-    def _commit_unprepared(self) -> None:
-        _execute(self.connection, f"XA COMMIT {self._xid} ONE PHASE")
+    def _commit_unprepared(self, *, may_have_written: bool) -> None:
+        try:
+            _execute(self.connection, f"XA COMMIT {self._xid} ONE PHASE")
+        except pymysql.MySQLError as exc:
+            self._rollback_unprepared()
+            if may_have_written and _code(exc) not in _ROLLED_BACK:
+                raise self._unknown(_text(exc)) from exc
+            raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
         self._end()
-
-    def _find_outcome(self, lost: pymysql.MySQLError, has_written: bool) -> None:
-        """
-        Find out whether a one-phase commit happened whose connection was lost. Return if it did.
-
-        Raises:
-            BranchFailed: It did not.
-            BranchUnknown: The server cannot tell.
-        """
-        resource = self.resource
-        if not has_written:
-            raise BranchFailed(
-                f"the connection to {resource.name!r} was lost; the branch had written nothing"
-            ) from lost
-        for _ in attempts(self._remaining_s()) if resource._has_markers else ():
-            try:
-                connection = resource._connect()
-            except pymysql.MySQLError:
-                time.sleep(ATTEMPT_PAUSE_S)
-                continue
-            try:
-                was_committed = resource._watched(
-                    connection, lambda connection: _is_marked(connection, self._gtid, self.bqual)
-                )
-            except (ResourceBusy, pymysql.MySQLError):
-                time.sleep(ATTEMPT_PAUSE_S)
-                continue
-            finally:
-                resource._close(connection)
-            if was_committed:
-                return
-            raise BranchFailed(
-                f"the connection to {resource.name!r} was lost; nothing was committed"
-            ) from lost
-        raise BranchUnknown(
-            f"the connection to {resource.name!r} was lost during XA COMMIT, and the server does not tell whether it "
-            f"committed; if it did, the table {MARKER_TABLE} has a row with gtid {text_of(self._gtid)}"
-        ) from lost
 
     # -- the end
 
     def _finish(self, commit: bool) -> None:
-        """End a branch that is prepared, or may be."""
-        resource, connection = self.resource, self.connection
-        if self._state == "preparing":
-            resource._close(connection)  # rolls back, unless it is prepared already
-        if connection.open:
-            finish = resource._finish_on(connection, self._gtid, self.bqual, commit)
+        """Finish a branch that is prepared, or may be."""
+        if self.phase is Phase.PREPARING:
+            self._disconnect()  # this rolls it back unless it is prepared
+        if self.connection.open:
+            finish = self.resource.finish_on(self.connection, self.gtid, self.bqual, commit)
         else:
-            finish = resource.finish(PreparedBranch(self._gtid, self.bqual, self._xid), commit)
-        self._end()
-        if finish not in (Finish.DONE, Finish.ALREADY):
-            outcome = "commit" if commit else "rollback"
-            raise BranchHeuristic(
-                finish, f"{self._xid} in {resource.name!r}: the decision is {outcome}, found {finish.value}"
-            )
+            finish = self.resource.finish(PreparedBranch(self.gtid, self.bqual, self._xid), commit)
+        self._end_as(finish, commit)
 
     def _rollback_unprepared(self) -> None:
         """Roll back. If that fails, close the connection, which has the same effect."""
-        self._watch.end()
-        connection = self.connection
-        if connection.open:
-            try:
-                if self._state == "active":
-                    try:
-                        _execute(connection, f"XA END {self._xid}")
-                    except pymysql.MySQLError as exc:
-                        if _code(exc) not in (*_ROLLED_BACK, _RMFAIL):  # these say: XA ROLLBACK is next
-                            raise
-                _execute(connection, f"XA ROLLBACK {self._xid}")
-            except pymysql.MySQLError:
-                self.resource._close(connection)
+        self._statements.end()
+        try:
+            # This fails if the branch is no longer active, and XA ROLLBACK is the next step either way.
+            with contextlib.suppress(pymysql.MySQLError):
+                _execute(self.connection, f"XA END {self._xid}")
+            _execute(self.connection, f"XA ROLLBACK {self._xid}")
+        except pymysql.MySQLError:
+            self._disconnect()
         self._end()
 
-    def _set_timeouts(self, timeouts: _Timeouts, more: str = "", *parameters: str) -> None:
+    def _set_session(self, timeouts: _Timeouts, lock_call: str) -> None:
         _execute(
             self.connection,
-            "SET innodb_lock_wait_timeout = %s, lock_wait_timeout = %s, max_statement_time = %s, wait_timeout = %s"
-            + more,
-            (*timeouts, *parameters),
+            "SET innodb_lock_wait_timeout = %s, lock_wait_timeout = %s, max_statement_time = %s, wait_timeout = %s, "
+            f"@coordlib = {lock_call}",
+            tuple(timeouts),
         )
 
-    def _end(self) -> None:
-        self._state = "ended"
-        self._watch.end()
-        watchdog.get().unwatch(self._watched)
-        if self.connection.open:
-            try:
-                self._set_timeouts(self._timeouts_before, ", @coordlib = RELEASE_LOCK(%s)", self._lock)
-            except pymysql.MySQLError:
-                self.resource._close(self.connection)
-        if self._owns_connection:
-            self._owns_connection = False
-            if self.connection.open:
-                self._restore_options()
-                self.resource._give(_take_back(self.connection))
-            self.connection.query = _refuse  # type: ignore[method-assign]
+    def _disconnect(self) -> None:
+        pymysql_internals.disconnect(self.connection)
+
+    def _release(self) -> None:
+        try:
+            self._set_session(self._timeouts_before, f"RELEASE_LOCK('{self._lock}')")
+        except pymysql.MySQLError:
+            self._disconnect()
+        finally:
+            self._unwatch()
+        if self._give_back is not None:
+            self._restore_options()
+            if (connection := pymysql_internals.reclaim(self.connection)).open:
+                self._give_back(connection)
 
 
 _WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNORECASE)
 
 
-def _take_back(lent: _Connection) -> _Connection:
-    """Move the socket to a new object, for the pool. The application may have kept the old one, or its cursors."""
-    connection = copy.copy(lent)
-    vars(lent).update(_sock=None, _rfile=None)
-    return connection
-
-
-def _refuse(sql: str | bytes, unbuffered: bool = False) -> NoReturn:
-    raise pymysql.ProgrammingError(HAS_ENDED)
-
-
-def _refuse_to_reconnect(sock: object = None) -> NoReturn:
-    """For `ping(reconnect=True)`. On a new connection, each statement would commit at once."""
-    raise pymysql.OperationalError(
-        2006, "the connection is lost with its transaction, so it cannot reconnect"
-    )
-
-
 class _StatementWatch:
     """
-    Sees each statement of a connection and its result.
+    An observer of each statement on a connection, and of its result.
 
     Attributes:
         has_used_tables: Whether a statement may have read or written a table.
     """
 
-    def __init__(self, connection: _Connection) -> None:
+    def __init__(self, connection: Connection) -> None:
         self.has_used_tables = False
         self._connection = connection
         self._query = connection.query
         self._next_result = connection.next_result
         self._failures = Failures()
-        connection.query = self._watched_query  # type: ignore[method-assign]
-        connection.next_result = self._watched_next_result  # type: ignore[method-assign]
-        connection.connect = _refuse_to_reconnect  # type: ignore[method-assign]
+        pymysql_internals.intercept(connection, self._watched_query, self._watched_next_result)
 
     def end(self) -> None:
-        """Restore the connection's own methods."""
-        for name in ("query", "next_result", "connect"):
-            self._connection.__dict__.pop(name, None)
+        pymysql_internals.stop_intercepting(self._connection)
 
     @property
     def error(self) -> Exception | None:
@@ -695,29 +610,19 @@ class _StatementWatch:
             raise
 
 
-def _dial(parameters: dict[str, Any]) -> _Connection:
-    # PyMySQL's connect_timeout does not cover the server's greeting. Its read_timeout does, but must not limit statements.
-    timeout_s = parameters.get("connect_timeout", CONNECT_S)
-    timeouts = {"connect_timeout": timeout_s, "read_timeout": timeout_s}
-    connection = pymysql.connect(**{**timeouts, **parameters})
-    if "read_timeout" not in parameters:
-        connection.__dict__["_read_timeout"] = None
-    return connection
-
-
 def _lock_name(gtid: bytes, bqual: bytes) -> str:
     return "coordlib " + hashlib.sha256(gtid + bqual).hexdigest()[:40]
 
 
-def _execute(connection: _Connection, sql: str, parameters: Any = None) -> Cursor:
+def _execute(connection: Connection, sql: str, parameters: Any = None) -> Cursor:
     """Run a statement with a plain cursor, even if the application has set another class."""
     cursor = connection.cursor(Cursor)
     _exchange(connection, cursor.execute, sql, parameters)
     return cursor
 
 
-def _exchange(connection: _Connection, send: Callable[..., int], *arguments: Any) -> int:
-    """Send a statement, and read its answer. An interrupt closes the connection: the next statement would get this answer."""
+def _exchange(connection: Connection, send: Callable[..., int], *arguments: Any) -> int:
+    """Send a statement and read its answer. An interrupt closes the connection, or the next statement would get that answer."""
     try:
         return send(*arguments)
     except pymysql.MySQLError:
@@ -728,27 +633,11 @@ def _exchange(connection: _Connection, send: Callable[..., int], *arguments: Any
         raise
 
 
-def _row(connection: _Connection, sql: str, parameters: Any = None) -> Any:
+def _row(connection: Connection, sql: str, parameters: Any = None) -> Any:
     return _execute(connection, sql, parameters).fetchone()
 
 
-def _is_marked(connection: _Connection, gtid: bytes, bqual: bytes) -> bool:
-    """
-    Return whether a branch has left its marker, that is, has committed.
-
-    Raises:
-        ResourceBusy: The row is locked: the branch has not ended.
-    """
-    sql = f"SELECT 1 FROM {MARKER_TABLE} WHERE gtid = %s AND bqual = %s LOCK IN SHARE MODE NOWAIT"
-    try:
-        return _row(connection, sql, (gtid, bqual)) is not None
-    except pymysql.MySQLError as exc:
-        if _code(exc) not in (_LOCK_WAIT, _DEADLOCK):
-            raise
-        raise ResourceBusy("the branch's connection is still open") from exc
-
-
-def _listing(connection: _Connection, has_markers: bool) -> list[tuple[int, int, int, bytes]]:
+def _listing(connection: Connection, has_markers: bool) -> list[tuple[int, int, int, bytes]]:
     if has_markers:
         _prune(connection)
     rows = _execute(connection, "XA RECOVER").fetchall()
@@ -758,8 +647,8 @@ def _listing(connection: _Connection, has_markers: bool) -> list[tuple[int, int,
     ]
 
 
-def _prune(connection: _Connection) -> None:
-    """Remove old markers, and store the horizon: for older branches a missing marker proves nothing."""
+def _prune(connection: Connection) -> None:
+    """Remove old markers and store the horizon, before which a missing marker proves nothing."""
     oldest, newest = _row(connection, f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
     if newest is None:
         return

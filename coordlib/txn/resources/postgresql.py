@@ -1,20 +1,23 @@
-"""PostgreSQL 13 or later, through psycopg 3, blocking and asynchronous.
+"""
+PostgreSQL 13 or later, through blocking or asynchronous psycopg 3. `bridges` adds asyncpg.
 
-Traps, and how this adapter avoids them:
+The pitfalls, and how this adapter avoids them:
 
-* PREPARE TRANSACTION in a failed transaction is no error: it rolls back, and only the command tag says so. So the
-  adapter checks the transaction's state before, and the tag after.
-* COMMIT PREPARED fails if somebody has ended the transaction, without telling how. So a branch that votes YES stores
-  evidence in its bqual: its transaction number, and the server's system identifier and timeline, as numbers are reused
-  after a restore. With these, `pg_xact_status` tells the outcome.
-* If the application ends the transaction itself in SQL, its next statement begins another one. A setting that is local
-  to the transaction tells them apart.
-* A transaction without a number wrote nothing: it commits at once and votes READ_ONLY. It may have sent a NOTIFY, which
-  goes out with the vote. The server refuses to prepare a transaction that has written and sent a NOTIFY.
-* Behind a pooler in transaction mode, such as PgBouncer, each transaction may be on another connection of the server. There
-  the statements that psycopg prepares by itself are missing, or exist already. So it prepares none behind a pooler.
-* Statements, waits for locks and idle sessions end at the transaction's timeout. The `watchdog` handles a server that
-  stops answering.
+* COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence* in its
+  bqual: its transaction number, and the server's system identifier and timeline. `pg_xact_status` then reports the outcome.
+* That status is proof only if PREPARE is known to have succeeded. Until then the number may not be on disk, and after a crash
+  the server gives it to another transaction. So a one-phase COMMIT whose answer is lost has an unknown outcome, and the status
+  "committed" means nothing for a branch whose answer to PREPARE was lost.
+* If the application ends the transaction in SQL, its next statement begins another one. A setting that is local to the
+  transaction tells the two apart.
+* A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a NOTIFY, which
+  goes out with the vote. The server refuses to prepare a transaction that has both written and sent a NOTIFY.
+* Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The statements
+  that psycopg prepares automatically would be missing there, so that feature is turned off.
+* The server ends statements, lock waits and idle sessions at the transaction's timeout. The `watchdog` handles a server that
+  has stopped answering.
+
+A branch takes four round trips: BEGIN with its settings, one query for the evidence, PREPARE, and COMMIT PREPARED.
 """
 
 from __future__ import annotations
@@ -23,41 +26,33 @@ import asyncio
 import hashlib
 import os
 import struct
-import time
-from collections.abc import Callable
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError, invariant
 from coordlib.ops.parallel import Stages
-from coordlib.txn.branches import (
-    BranchFailed,
-    BranchHeuristic,
-    BranchUnknown,
-    Enlistable,
-    Finish,
-    PreparedBranch,
-    Vote,
-)
+from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
 from coordlib.txn.resources.common import (
-    ATTEMPT_PAUSE_S,
+    ANSWER_S,
     CONNECT_S,
-    HAS_ENDED,
     BranchBase,
     Flow,
     IdleConnections,
     LoopBranch,
+    Phase,
     PooledResource,
-    ResourceBusy,
+    Rows,
     arun,
-    attempts,
     check_configure,
     error_of,
     missing_driver,
     run,
     stages_of,
 )
+from coordlib.txn.resources.watchdog import watching
 
 try:
     import psycopg
@@ -65,20 +60,16 @@ except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver(__name__, "psycopg 3", "postgresql") from exc
 import psycopg.conninfo
 from psycopg import errors as pg
-from psycopg.pq import PGconn, TransactionStatus
-from psycopg.rows import tuple_row
+from psycopg.pq import TransactionStatus
 
-from coordlib.txn.resources import statements
-from coordlib.txn.resources.watchdog import GRACE_SECONDS, watchdog
+from coordlib.txn.resources.psycopg_internals import PsycopgConnection
 
-__all__ = ["AsyncPostgreSQLBranch", "PostgreSQL", "PostgreSQLBranch"]
+__all__ = ["AsyncPostgreSQLBranch", "DriverConnection", "PostgreSQL", "PostgreSQLBranch"]
 
-_AnyConnection = psycopg.Connection[Any] | psycopg.AsyncConnection[Any]
-C = TypeVar("C", bound=_AnyConnection)
+T = TypeVar("T")
 
 _VERSION_MIN: Final = 130000
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000
-_SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
 _BRANCH_SETTING: Final = "coordlib.branch"
 _EVIDENCE: Final = struct.Struct(">QII")  # transaction number, system, timeline
 
@@ -90,57 +81,98 @@ _STATE_OF_BRANCH: Final = (
     "set_config('statement_timeout', '%d', true)"
 )
 _STATE_OF_SERVER: Final = (
-    "SELECT current_setting('max_prepared_transactions')::int, current_setting('fsync'), pg_backend_pid()"
+    "SELECT current_setting('server_version_num'), current_setting('max_prepared_transactions'), "
+    "current_setting('fsync'), pg_is_in_recovery()::text, pg_backend_pid()::text, "
+    f"(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text, {_SYSTEM}"
 )
-_STATE_OF_CONNECTION: Final = (
-    f"SELECT (SELECT setting::int FROM pg_settings WHERE name = 'statement_timeout'), {_SYSTEM}"
+_PREPARED: Final = (
+    "SELECT gid, transaction::text, owner::text, prepared::text FROM pg_prepared_xacts "
+    f"WHERE database = current_database() AND starts_with(gid, '{FORMAT_ID}_') ORDER BY gid"
 )
 
 
-class _ConnectionInfo(NamedTuple):
-    """Facts about a connection that do not change."""
+class DriverConnection(Protocol):
+    """What the adapter needs from a driver's connection. The flows raise psycopg's errors, whichever driver it is."""
 
-    statement_timeout_ms: int  # 0: none
-    system: int  # as in evidence
-    has_transaction_timeout: bool
+    @property
+    def driver(self) -> Any:
+        """The driver's own connection object."""
+
+    @property
+    def is_blocking(self) -> bool: ...
+
+    @property
+    def status(self) -> int:
+        """A `TransactionStatus`, which is UNKNOWN if the connection is closed."""
+
+    @property
+    def is_autocommit(self) -> bool: ...
+
+    @property
+    def is_deferrable(self) -> bool: ...
+
+    @property
+    def reads_from_snapshot(self) -> bool:
+        """Whether the driver begins transactions at the level REPEATABLE READ or above."""
+
+    @property
+    def backend_pid(self) -> int: ...
+
+    def fileno(self) -> int: ...
+
+    def close(self) -> None:
+        """Close the connection without waiting. Idempotent."""
+
+    def disable_prepared_statements(self) -> None: ...
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        """Run statements without beginning a transaction, and return the rows of a query."""
+
+    def begin(self, settings: str) -> Flow[None]:
+        """Begin a transaction with the driver's options, and run the statements `settings` in it."""
+
+    def prepare(self, sql: str) -> Flow[None]:
+        """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
+
+    def commit(self) -> Flow[None]: ...
+
+    def rollback(self) -> Flow[None]: ...
+
+
+class _Server(NamedTuple):
+    """What is read once for each connection."""
+
+    version: int
+    statement_timeout_ms: int  # 0 if there is none
+    system: int  # as in the evidence
 
 
 def _system_tag(identifier: str) -> int:
     return int.from_bytes(hashlib.sha256(identifier.encode()).digest()[:4], "big")
 
 
-class _Evidence(NamedTuple):
-    xid: int
-    system: int
-    timeline: int
-
-    @classmethod
-    def read(cls, bqual: bytes) -> _Evidence | None:
-        name = BranchName.unpack(bqual)
-        if name is None or len(name.evidence) != _EVIDENCE.size:
-            return None
-        return cls(*_EVIDENCE.unpack(name.evidence))
-
-    def pack(self) -> bytes:
-        return _EVIDENCE.pack(*self)
-
-
 class PostgreSQL(
-    PooledResource[psycopg.Connection[Any], "PostgreSQLBranch"],
+    PooledResource[DriverConnection, "PostgreSQLBranch"],
     Enlistable[psycopg.Connection[Any], psycopg.AsyncConnection[Any]],
 ):
     """
-    A PostgreSQL database as a resource. It keeps idle connections of its own, also for recovery.
+    A PostgreSQL database as a resource. It keeps idle connections of its own, which recovery also uses.
+
+    ```python
+    orders = cluster.resource(PostgreSQL("orders", "dbname=shop"))
+    with cluster.transaction() as tx:
+        tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
+    ```
 
     Args:
-        name: The same on every node that reaches this database.
-        conninfo: For `psycopg.connect`. It never appears in our errors or logs. Use the same user on every node: only
-            the owner of a prepared transaction, or a superuser, can end it. `connect_timeout` is 5 s by default.
-        connect: Makes a connection that is not in autocommit mode. Use it instead of `conninfo` and `parameters`.
+        name: The name of the resource, which must be the same in every process that uses this database.
+        conninfo: As for `psycopg.connect`. It never appears in our errors or logs. Use the same role in every process, because
+            only the owner of a prepared transaction or a superuser can finish it.
+        connect: A function that returns a new connection, as an alternative to `conninfo`. It runs on another thread.
         configure: Called with each new blocking connection, in a transaction of its own. Tasks cannot use it.
-        idle_max: Most idle connections to keep.
-        is_durable: False accepts a server with `fsync` off. It may lose prepared branches at a power failure.
-        parameters: For `psycopg.connect`.
+        idle_max: The maximum number of idle connections to keep.
+        is_durable: False accepts a server with `fsync` off, which may lose prepared branches in a power failure.
+        parameters: As for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to `connect`.
     """
 
     def __init__(
@@ -154,108 +186,70 @@ class PostgreSQL(
         is_durable: bool = True,
         **parameters: Any,
     ) -> None:
-        super().__init__(name, psycopg, _begin_branch)
-        if "autocommit" in parameters:
-            raise UsageError(f"{name!r} does not take 'autocommit': the resource begins transactions itself")
+        super().__init__(name, psycopg.OperationalError, idle_max)
         try:
-            psycopg.conninfo.conninfo_to_dict(conninfo)
+            has_timeout = "connect_timeout" in psycopg.conninfo.conninfo_to_dict(conninfo)
         except psycopg.ProgrammingError:
-            # The driver's error quotes the conninfo, which may hold a password.
+            # The driver's error quotes the conninfo, which may contain a password.
             raise ConfigError(f"the conninfo of {name!r} is malformed") from None
-        self._check_options(connect, [*parameters, *["conninfo"] * bool(conninfo)])
+        self._check_parameters(connect, {**parameters, "conninfo": conninfo} if conninfo else parameters)
         check_configure(name, configure)
-        self._is_blocking_only = connect is not None or configure is not None
-        if connect is None and "connect_timeout" not in conninfo and not os.environ.get("PGCONNECT_TIMEOUT"):
+        if not has_timeout and not os.environ.get("PGCONNECT_TIMEOUT"):
             parameters.setdefault("connect_timeout", CONNECT_S)
         self._conninfo = conninfo
         self._parameters = parameters
-        self._new = connect or (lambda: psycopg.connect(conninfo, **parameters))
+        self._custom_connect = connect
         self._configure = configure
         self._is_durable = is_durable
-        self._has_pooler = False  # between us and the server
-        self._idle: IdleConnections[psycopg.Connection[Any]] = IdleConnections(idle_max, self._close)
-        self._async_idle: IdleConnections[psycopg.AsyncConnection[Any]] = IdleConnections(
-            idle_max, _close_at_once
-        )
-        self._infos: WeakKeyDictionary[_AnyConnection, _ConnectionInfo] = WeakKeyDictionary()
-
-    def open(self, cluster: bytes) -> None:
-        """
-        Check that the database can prepare, and take over the prepared branches of `cluster` (`gtid.cluster_tag`).
-
-        Raises:
-            ConfigError: A setting is wrong; the message names it.
-            psycopg.OperationalError: The database cannot be reached.
-        """
-        connection = self._connect()
-        try:
-            if connection.info.server_version < _VERSION_MIN:
-                raise ConfigError(
-                    f"{self.name!r} is PostgreSQL {connection.info.server_version // 10000}: 13 or later is needed"
-                )
-            if run(statements.query_gen(connection, "SELECT pg_is_in_recovery()"))[0]:
-                raise ConfigError(
-                    f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)"
-                )
-            prepared_max, fsync, server_pid = run(statements.query_gen(connection, _STATE_OF_SERVER))
-            if prepared_max == 0:
-                raise ConfigError(
-                    f"{self.name!r} has max_prepared_transactions = 0, the default, and cannot prepare: set it in "
-                    "postgresql.conf to at least the number of connections, and restart the server"
-                )
-            if fsync != "on" and self._is_durable:
-                raise ConfigError(
-                    f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches at a power failure: set it to "
-                    "on, or pass is_durable=False for a test server"
-                )
-            connection.rollback()
-        except BaseException:
-            connection.close()
-            raise
-        # A pooler answers for the server, with a number of its own.
-        self._has_pooler = connection.info.backend_pid != server_pid
-        self._adapt(connection)
-        self._cluster = cluster
-        self._give(connection)
+        self._async_idle: IdleConnections[DriverConnection] = IdleConnections(idle_max, self._close)
+        self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # by the driver's connection
 
     def close(self) -> None:
-        """Close the idle connections. Live branches keep theirs."""
-        self._idle.clear()
+        super().close()
         self._async_idle.clear()
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Whether the same transaction may succeed the next time: after a serialization failure or a deadlock."""
+        """Return True for a serialization failure or a deadlock, after which the transaction may succeed if it runs again."""
         found = error_of(psycopg.Error, error)
         return found is not None and (found.sqlstate or "").startswith("40")
+
+    def run(self, flow: Flow[T]) -> T:
+        """Run a flow for a blocking method of this resource or its branches."""
+        return run(flow)
 
     # -- branches
 
     async def abegin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncPostgreSQLBranch:
-        """See `begin`. Uses an asynchronous connection of the running event loop."""
+        """Like `begin`, but with an asynchronous connection that belongs to the running event loop."""
         self.check_bqual(bqual)
-        if self._is_blocking_only:
+        if self._custom_connect is not None or self._configure is not None:
             raise UsageError(
                 f"{self.name!r} makes blocking connections (connect=... or configure=...): for tasks, create the resource with "
                 "a conninfo and parameters, such as options='-c search_path=shop', or enlist your own connection with using=..."
             )
-        while (idle := self._async_idle.take(asyncio.get_running_loop())) is not None:
-            idle.lock = asyncio.Lock()  # the old one may belong to a loop that was closed since
+        loop = asyncio.get_running_loop()
+
+        async def begin_on(connection: DriverConnection) -> AsyncPostgreSQLBranch:
+            give_back = partial(self._give_back, connection, loop)
+            branch = AsyncPostgreSQLBranch(self, connection, gtid, bqual, remaining_s, give_back)
             try:
-                return await _abegin_branch(self, idle, gtid, bqual, remaining_s, owns_connection=True)
-            except psycopg.OperationalError:
-                await idle.close()
+                await arun(branch.begin_gen())
             except BaseException:
-                _close_at_once(idle)  # a cancelled task must not wait
+                connection.close()
                 raise
-        fresh = await psycopg.AsyncConnection.connect(self._conninfo, **self._parameters)
-        self._adapt(fresh)
-        try:
-            return await _abegin_branch(self, fresh, gtid, bqual, remaining_s, owns_connection=True)
-        except BaseException:
-            await fresh.close()
-            raise
+            return branch
+
+        if (idle := self._async_idle.take(loop)) is not None:
+            try:
+                return await begin_on(idle)
+            except psycopg.OperationalError:
+                self._async_idle.clear()  # as in `PooledResource`
+                if remaining_s() <= 0:
+                    raise
+        driver = await psycopg.AsyncConnection.connect(self._conninfo, **self._parameters)
+        return await begin_on(PsycopgConnection(driver))
 
     def enlist(
         self,
@@ -265,7 +259,7 @@ class PostgreSQL(
         remaining_s: Callable[[], float],
     ) -> PostgreSQLBranch:
         """
-        Begin a branch on the application's connection. It is idle again when the branch has ended.
+        Begin a branch on the application's connection, which is idle again when the branch has ended.
 
         Raises:
             UsageError: The connection is in autocommit mode or in a transaction.
@@ -273,8 +267,7 @@ class PostgreSQL(
         """
         if not isinstance(connection, psycopg.Connection):
             raise FlavourError(f"enlist() takes a psycopg.Connection, got {type(connection).__name__}")
-        self.check_bqual(bqual)
-        return _begin_branch(self, connection, gtid, bqual, remaining_s)
+        return self._start(PsycopgConnection(connection), gtid, bqual, remaining_s)
 
     async def aenlist(
         self,
@@ -283,44 +276,77 @@ class PostgreSQL(
         bqual: bytes,
         remaining_s: Callable[[], float],
     ) -> AsyncPostgreSQLBranch:
-        """See `enlist`."""
+        """Like `enlist`, but for an asynchronous connection."""
         if not isinstance(connection, psycopg.AsyncConnection):
             raise FlavourError(f"aenlist() takes a psycopg.AsyncConnection, got {type(connection).__name__}")
         self.check_bqual(bqual)
-        return await _abegin_branch(self, connection, gtid, bqual, remaining_s)
+        branch = AsyncPostgreSQLBranch(self, PsycopgConnection(connection), gtid, bqual, remaining_s)
+        await arun(branch.begin_gen())
+        return branch
 
     def enlist_managed(
-        self,
-        connection: psycopg.Connection[Any],
-        gtid: bytes,
-        bqual: bytes,
-        remaining_s: Callable[[], float],
+        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> PostgreSQLBranch:
         """
-        See `enlist`. For a library such as SQLAlchemy that begins and ends transactions with the driver's own methods.
+        Like `enlist`, but for a library such as SQLAlchemy that needs the driver's `commit()` and `rollback()` to work.
 
         The library must not let the application end this transaction.
         """
-        self.check_bqual(bqual)
-        return _begin_branch(self, connection, gtid, bqual, remaining_s, is_managed=True)
+        return self._start(PsycopgConnection(connection, is_guarded=False), gtid, bqual, remaining_s)
+
+    def _begin_on(
+        self, connection: DriverConnection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> PostgreSQLBranch:
+        return self._start(connection, gtid, bqual, remaining_s, partial(self._give_back, connection))
+
+    def _start(
+        self,
+        connection: DriverConnection,
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+        give_back: Callable[[], None] | None = None,
+    ) -> PostgreSQLBranch:
+        branch = PostgreSQLBranch(self, connection, gtid, self.check_bqual(bqual), remaining_s, give_back)
+        self.run(branch.begin_gen())
+        return branch
+
+    def inspect_gen(self, connection: DriverConnection) -> Flow[_Server]:
+        """Return what is known about the server of an idle connection. Raise `ConfigError` if one of its settings is wrong."""
+        if (known := self._servers.get(connection.driver)) is not None:
+            return known
+        (row,) = yield from connection.execute(_STATE_OF_SERVER)
+        version, prepared_max, fsync, is_standby, backend_pid, statement_timeout_ms, system = row
+        if int(version) < _VERSION_MIN:
+            raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
+        if is_standby == "true":
+            raise ConfigError(
+                f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)"
+            )
+        # A resource without a cluster, as in a projection, only ever commits in one phase.
+        if self._cluster is not None and prepared_max == "0":
+            raise ConfigError(
+                f"{self.name!r} has max_prepared_transactions = 0, the default, and cannot prepare: set it in "
+                "postgresql.conf to at least the number of connections, and restart the server"
+            )
+        if self._cluster is not None and fsync != "on" and self._is_durable:
+            raise ConfigError(
+                f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches in a power failure: set it to "
+                "on, or pass is_durable=False for a test server"
+            )
+        # A pooler answers in place of the server, with a process id of its own.
+        if connection.backend_pid != int(backend_pid) and "prepare_threshold" not in self._parameters:
+            connection.disable_prepared_statements()
+        server = _Server(int(version), int(statement_timeout_ms), _system_tag(system))
+        self._servers[connection.driver] = server
+        return server
 
     # -- recovery
 
     def prepared(self) -> list[PreparedBranch]:
         """List the branches of this resource and cluster that are prepared in this database."""
-        cluster = self.cluster
-
-        def listing(connection: psycopg.Connection[Any]) -> list[tuple[Any, ...]]:
-            with connection.cursor(row_factory=tuple_row) as cursor:
-                cursor.execute(
-                    "SELECT gid, transaction::text, owner, prepared::text FROM pg_prepared_xacts "
-                    "WHERE database = current_database() AND starts_with(gid, %s) ORDER BY gid",
-                    (f"{FORMAT_ID}_",),
-                )
-                return cursor.fetchall()
-
-        found = []
-        for gid, xid, owner, since in self._with_connection(listing):
+        cluster, found = self.cluster, []
+        for gid, xid, owner, since in self._run_on_own(lambda connection: connection.execute(_PREPARED)):
             names = parse_postgresql_gid(cluster, gid)
             if names is not None and self.is_mine(names[1]):
                 found.append(PreparedBranch(*names, f"{gid} (transaction {xid} of {owner}, since {since})"))
@@ -328,73 +354,56 @@ class PostgreSQL(
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
-        Commit or roll back a prepared branch.
+        Commit or roll back a branch that is known to have been prepared.
 
         Raises:
-            ResourceBusy: Another session is ending it, or the server is still preparing it.
-            psycopg.Error: The database cannot be reached, or this user may not end the branch.
+            ResourceBusy: Another session is finishing it.
+            psycopg.Error: The database cannot be reached, or this role may not finish the branch.
         """
         gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
-        return self._with_connection(
-            lambda connection: run(_finish_gen(connection, gid, branch.bqual, commit))
-        )
+        return self._run_on_own(lambda connection: _finish_gen(connection, gid, branch.bqual, commit))
 
     # -- connections
 
-    def _adapt(self, connection: _AnyConnection) -> None:
-        """Let psycopg prepare no statements behind a pooler, unless the application has chosen otherwise."""
-        if self._has_pooler and "prepare_threshold" not in self._parameters:
-            connection.prepare_threshold = None
+    def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+        def work(connection: DriverConnection) -> T:
+            self.run(self.inspect_gen(connection))
+            return self.run(flow(connection))
 
-    def _connect(self) -> psycopg.Connection[Any]:
-        connection = self._new()
-        self._adapt(connection)
-        if self._configure is not None:
-            try:
-                self._configure(connection)
-                connection.commit()
-            except BaseException:
-                connection.close()
-                raise
-        return connection
+        return self._with_connection(work)
 
-    def _take(self) -> psycopg.Connection[Any] | None:
-        return self._idle.take()
+    def _dial(self) -> DriverConnection:
+        if (connect := self._custom_connect) is None:
+            return PsycopgConnection(psycopg.connect(self._conninfo, **self._parameters))
+        return self._call_connect(lambda: PsycopgConnection(connect()), self._parameters)
 
-    def _take_back(self, lent: C) -> C:
-        """
-        Move the session of a connection to a new object, for the pool.
-
-        The application may have kept the old one, or its cursors. They must not work in the next transaction.
-        """
-        connection = type(lent)(lent.pgconn)
-        vars(connection).update(vars(lent))
-        vars(lent).update(pgconn=_CLOSED, cursor=_refuse, wait=_refuse)  # each cursor sends by `wait`
-        self._infos[connection] = self._infos.pop(lent)
-        return connection
-
-    def _give(self, connection: psycopg.Connection[Any]) -> None:
-        if _is_usable(connection):
-            if connection.pgconn.transaction_status == TransactionStatus.INTRANS:
-                connection.rollback()
-            self._idle.give(connection)
-        else:
+    def _connect(self) -> DriverConnection:
+        connection = self._dial()
+        try:
+            with watching(connection.fileno(), ANSWER_S):
+                if self._configure is not None:
+                    self._configure(connection.driver)
+                if connection.status != TransactionStatus.IDLE:
+                    self.run(connection.commit())
+        except BaseException:
             connection.close()
+            raise
+        return connection
 
-    def _agive(self, connection: psycopg.AsyncConnection[Any], loop: asyncio.AbstractEventLoop) -> None:
-        if _is_usable(connection) and connection.info.transaction_status is TransactionStatus.IDLE:
-            self._async_idle.give(connection, loop)
+    def _give_back(self, lent: DriverConnection, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        assert isinstance(lent, PsycopgConnection)
+        connection = lent.reclaim()
+        self._servers[connection.driver] = self._servers.pop(lent.driver)
+        if connection.status != TransactionStatus.IDLE:
+            connection.close()
         else:
-            _close_at_once(connection)
+            (self._idle if loop is None else self._async_idle).give(connection, loop)
 
-    def _close(self, connection: psycopg.Connection[Any]) -> None:
+    def _close(self, connection: DriverConnection) -> None:
         connection.close()
 
-    def _file(self, connection: psycopg.Connection[Any]) -> int:
+    def _fileno(self, connection: DriverConnection) -> int:
         return connection.fileno()
-
-    def _pause(self, seconds: float) -> None:
-        time.sleep(seconds)
 
 
 _ENDED_IN_SQL: Final = (
@@ -402,362 +411,254 @@ _ENDED_IN_SQL: Final = (
     "that enlisted the connection"
 )
 _PROBLEMS: Final[dict[int, str]] = {
-    TransactionStatus.INERROR: "a statement failed in it, and the application went on. To ignore an error, run the "
+    TransactionStatus.INERROR: "a statement failed in it, and the application continued. To ignore an error, run the "
     "statement in a savepoint (`with connection.transaction():`)",
     TransactionStatus.IDLE: _ENDED_IN_SQL,
     TransactionStatus.ACTIVE: "a statement is still running on its connection",
     TransactionStatus.UNKNOWN: "its connection is lost",
 }
-"""Why a branch cannot prepare in this state."""
+"""The reasons why a branch cannot prepare in these states."""
 
 
 class _Branch(BranchBase[PostgreSQL, Any]):
-    """Both flavours of a branch, written as flows."""
+    """
+    Both flavours of a branch, written as flows.
+
+    Args:
+        give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
+    """
 
     OPTIONS = ("row_factory", "cursor_factory", "server_cursor_factory", "prepare_threshold")
 
     def __init__(
         self,
         resource: PostgreSQL,
-        connection: Any,
+        connection: DriverConnection,
         gtid: bytes,
         bqual: bytes,
         remaining_s: Callable[[], float],
-        *,
-        owns_connection: bool = False,
-        is_managed: bool = False,
+        give_back: Callable[[], None] | None = None,
     ) -> None:
-        super().__init__(resource, connection, gtid, bqual, remaining_s)  # states: preparing, prepared, ended
-        self._owns_connection = owns_connection  # give it back to the resource at the end
-        self._is_managed = is_managed  # see `enlist_managed`
-        self._cached_gid: str | None = None
+        super().__init__(resource, connection.driver, gtid, bqual, remaining_s)
+        self._connection = connection
+        self._give_back = give_back
+        self._is_detached = False
         self._setting = f"{text_of(gtid)}/{bqual.hex()}"
-        self._watched = 0
-        self._evidence: _Evidence | None = None
         self._system = 0
+        self._gid = ""
 
     @property
     def is_connected(self) -> bool:
-        return not self.connection.closed
-
-    # The two flavours differ in these.
-
-    def _pause(self, seconds: float) -> Any:
-        raise NotImplementedError
-
-    def _reconnect(self) -> Any:
-        raise NotImplementedError
-
-    def _release(self) -> None:
-        raise NotImplementedError
-
-    @property
-    def _gid(self) -> str:
-        if self._cached_gid is None:
-            self._cached_gid = postgresql_gid(self.resource.cluster, self._gtid, self.bqual)
-        return self._cached_gid
-
-    def _timeout_ms(self) -> int:
-        # 0 would mean no limit.
-        return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
+        return self._connection.status != TransactionStatus.UNKNOWN
 
     def abandon(self) -> None:
-        """See `Branch`. Closing rolls back, unless the branch is prepared."""
-        if self._watched and not self._owns_connection:
-            _close_at_once(self.connection)
+        """See `Branch`. Closing the connection rolls the branch back, unless it is prepared."""
+        if self.phase is not Phase.ENDED and self._give_back is None and not self._is_detached:
+            self._connection.close()
 
-    def _begin_gen(self) -> Flow[None]:
-        connection = self.connection
-        if connection.autocommit:
+    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
+        """Finish the branch on one of the resource's own connections."""
+        raise NotImplementedError
+
+    def begin_gen(self) -> Flow[None]:
+        connection, name = self._connection, self.resource.name
+        if connection.is_autocommit:
             raise UsageError(
-                f"a connection to {self.resource.name!r} is in autocommit mode: set autocommit = False before enlisting"
+                f"a connection to {name!r} is in autocommit mode: set autocommit = False before enlisting"
             )
-        status = connection.pgconn.transaction_status
-        if status != TransactionStatus.IDLE and not connection.closed:
+        if self.is_connected and connection.status != TransactionStatus.IDLE:
             raise UsageError(
-                f"a connection to {self.resource.name!r} is {TransactionStatus(status).name}, in a transaction of its own: "
+                f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its own: "
                 "commit or roll back before enlisting"
             )
-        self._watched = watchdog.get().watch(connection.fileno(), self._remaining_s() + GRACE_SECONDS)
-        info = self.resource._infos.get(connection)
-        if info is None:
-            self.resource._adapt(connection)
-            statement_timeout_ms, system = yield from statements.query_gen(connection, _STATE_OF_CONNECTION)
-            yield connection.rollback()
-            has_transaction_timeout = connection.info.server_version >= _TRANSACTION_TIMEOUT_VERSION
-            info = _ConnectionInfo(statement_timeout_ms, _system_tag(system), has_transaction_timeout)
-            self.resource._infos[connection] = info
-        self._system = info.system
-        timeout_ms = self._timeout_ms()
-        # Not SELECT set_config(): after a query the application could not choose the isolation level any more. A statement's
-        # timeout includes its waits for locks.
+        self._watch_socket(connection.fileno())
+        try:
+            server = yield from self.resource.inspect_gen(connection)
+            self._system = server.system
+            yield from connection.begin(self._settings(server))
+        except BaseException as error:
+            self._unwatch()
+            if not isinstance(error, ConfigError):
+                connection.close()  # the transaction may have begun
+            raise
+
+    def _settings(self, server: _Server) -> str:
+        # These cannot be a query with set_config(), after which the application could no longer choose the isolation level.
+        timeout_ms = self._remaining_ms()
         settings = (
             f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "
-            f"SET LOCAL statement_timeout = {min(info.statement_timeout_ms or timeout_ms, timeout_ms)}; "
+            f"SET LOCAL statement_timeout = {min(server.statement_timeout_ms or timeout_ms, timeout_ms)}; "
             f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}"
         )
-        if info.has_transaction_timeout:
+        if server.version >= _TRANSACTION_TIMEOUT_VERSION:
             settings += f"; SET LOCAL transaction_timeout = {timeout_ms}"
-        xid = None if self._is_managed else connection.xid(FORMAT_ID, text_of(self._gtid), "")
-        yield from statements.begin_gen(connection, xid, settings)
+        return settings
 
-    def _check_gen(self) -> Flow[_Evidence | None]:
+    def _check_gen(self) -> Flow[bytes]:
         """
-        Check that the transaction is still the branch's own, without a failed statement. Return None if it wrote nothing.
+        Check that the transaction is still the branch's own and has not failed. Return its evidence if it has written.
 
         Raises:
-            BranchFailed: It is not. The branch has rolled back.
+            BranchFailed: The check has failed, and the branch has been rolled back.
         """
-        connection, name = self.connection, self.resource.name
-        invariant(self._state == "active", "cannot vote: branch is %s", self._state)
-        problem = _PROBLEMS.get(connection.pgconn.transaction_status)
+        name = self.resource.name
+        invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
+        problem = _PROBLEMS.get(self._connection.status)
         if problem is None:
             try:
-                answer = yield from statements.execute_gen(connection, _STATE_OF_BRANCH % self._timeout_ms())
+                (row,) = yield from self._connection.execute(_STATE_OF_BRANCH % self._remaining_ms())
             except psycopg.Error as exc:
                 yield from self._rollback_unprepared_gen()
                 raise BranchFailed(f"the branch in {name!r} failed: {_text(exc)}") from exc
-            setting, xid, timeline, _ = answer.row
+            setting, xid, timeline, _ = row
             if setting == self._setting:
-                assert timeline is not None
-                return None if xid is None else _Evidence(int(xid), self._system, int(timeline, 16))
-            problem = _ENDED_IN_SQL  # and began another one
+                return _EVIDENCE.pack(int(xid), self._system, int(timeline, 16)) if xid else b""
+            problem = _ENDED_IN_SQL  # and it has begun another one
         yield from self._rollback_unprepared_gen()
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
-        if problem is _ENDED_IN_SQL:  # TransactionAborted would say that nothing has happened
+        if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
             failed.for_caller = HeuristicOutcome(
                 f"the transaction is aborted, but in {name!r} {problem}",
-                gtid=self._gtid,
+                gtid=self.gtid,
                 branches=[self.bqual.hex()],
             )
         raise failed
 
     def _has_snapshot_gen(self) -> Flow[bool]:
-        connection = self.connection
-        if connection.pgconn.transaction_status != TransactionStatus.INTRANS:
-            return connection.isolation_level in _SNAPSHOT_LEVELS  # the server cannot be asked now
-        answer = yield from statements.execute_gen(connection, "SHOW transaction_isolation")
-        if answer.row[0] not in ("repeatable read", "serializable"):
+        connection = self._connection
+        if connection.status != TransactionStatus.INTRANS:
+            return connection.reads_from_snapshot  # the server cannot be asked now
+        ((level,),) = yield from connection.execute("SHOW transaction_isolation")
+        if level not in ("repeatable read", "serializable"):
             return False
-        # No query tells it, because a query takes the snapshot. This changes nothing, and is refused after the first query.
-        mode = "DEFERRABLE" if connection.deferrable else "NOT DEFERRABLE"
+        # A query would itself take the snapshot. This statement changes nothing, and is refused after the first query.
+        mode = "DEFERRABLE" if connection.is_deferrable else "NOT DEFERRABLE"
         try:
-            yield from statements.execute_gen(connection, f"SET TRANSACTION {mode}")
+            yield from connection.execute(f"SET TRANSACTION {mode}")
         except pg.ActiveSqlTransaction:
             return True
         return False
 
     def _prepare_gen(self) -> Flow[Vote]:
-        connection = self.connection
         evidence = yield from self._check_gen()
-        if evidence is None:
-            # Commit, not rollback: only a commit validates the reads of a serializable transaction.
-            yield from self._commit_unprepared_gen()
+        if not evidence:
+            # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
+            yield from self._commit_unprepared_gen(has_written=False)
             return Vote.READ_ONLY
-        self._add_evidence(evidence)
-        self._state = "preparing"
+        name = BranchName.unpack(self.bqual)
+        assert name is not None
+        self.bqual = name._replace(evidence=evidence).pack()
+        self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
+        self.phase = Phase.PREPARING
         try:
-            answer = yield from statements.execute_gen(connection, f"PREPARE TRANSACTION '{self._gid}'")
+            # In a failed transaction, PREPARE alone would roll back without an error. The empty query raises one.
+            yield from self._connection.prepare(f"SELECT; PREPARE TRANSACTION '{self._gid}'")
         except psycopg.Error as exc:
-            if connection.closed:
+            if not self.is_connected:
                 raise  # it may be prepared
             yield from self._rollback_unprepared_gen()
             raise BranchFailed(f"{self.resource.name!r} refused to prepare: {_text(exc)}") from exc
-        if answer.tag != "PREPARE TRANSACTION":
-            yield from self._rollback_unprepared_gen()
-            raise BranchFailed(f"{self.resource.name!r} answered {answer.tag!r} instead of preparing")
-        self._state = "prepared"
-        if not self._is_managed:
-            yield from statements.prepared_gen(connection)
+        self.phase = Phase.PREPARED
         return Vote.YES
 
     def _commit_one_phase_gen(self) -> Flow[None]:
         evidence = yield from self._check_gen()
-        if evidence is not None:
-            self._add_evidence(evidence)
-        yield from self._commit_unprepared_gen()
+        yield from self._commit_unprepared_gen(has_written=bool(evidence))
 
-    def _add_evidence(self, evidence: _Evidence) -> None:
-        self._evidence = evidence
-        name = BranchName.unpack(self.bqual)
-        invariant(name is not None, "not a bqual: %s", self.bqual.hex())
-        assert name is not None
-        self.bqual = name._replace(evidence=evidence.pack()).pack()
-        self._cached_gid = None
-
-    def _commit_unprepared_gen(self) -> Flow[None]:
-        connection = self.connection
+    def _commit_unprepared_gen(self, *, has_written: bool) -> Flow[None]:
         try:
-            yield from statements.commit_gen(connection, is_two_phase=not self._is_managed)
+            yield from self._connection.commit()
         except psycopg.Error as exc:
-            if not connection.closed:
-                if connection.pgconn.transaction_status == TransactionStatus.IDLE:
-                    self._end()  # the server has rolled back, and the driver would refuse to do it again
-                else:
-                    yield from self._rollback_unprepared_gen()
-                raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
-            self._end()
-            yield from self._find_outcome_gen(exc)
-        else:
-            self._end()
-
-    def _find_outcome_gen(self, lost: psycopg.Error) -> Flow[None]:
-        """
-        Raise the error for a COMMIT whose connection was lost.
-
-        The status "committed" proves nothing: after a crash, the server may have given the number to another transaction.
-
-        Raises:
-            BranchFailed: It did not commit.
-            BranchUnknown: It may have committed.
-        """
-        name = self.resource.name
-        if self._evidence is None:
-            raise BranchFailed(
-                f"the connection to {name!r} was lost; the branch had written nothing"
-            ) from lost
-        for _ in attempts(self._remaining_s()):
-            try:
-                connection = yield self._reconnect()
-            except psycopg.OperationalError:
-                yield self._pause(ATTEMPT_PAUSE_S)
-                continue
-            watched = watchdog.get().watch(connection.fileno(), GRACE_SECONDS)
-            try:
-                finish = yield from _how_it_ended_gen(connection, self._evidence, True)
-            except (ResourceBusy, psycopg.OperationalError):
-                yield self._pause(ATTEMPT_PAUSE_S)  # the server still works on it, or is gone again
-                continue
-            finally:
-                watchdog.get().unwatch(watched)
-                yield connection.close()
-            if finish is Finish.HEURISTIC_ROLLBACK:
-                raise BranchFailed(f"the connection to {name!r} was lost; nothing was committed") from lost
-            break
-        raise BranchUnknown(
-            f"the connection to {name!r} was lost during COMMIT, which may or may not have taken effect"
-        ) from lost
-
-    def _finish_gen(self, commit: bool) -> Flow[None]:
-        """End a branch that is prepared, or may be."""
-        connection = self.connection
-        reconnected = None
-        if self._state == "preparing" or connection.pgconn.transaction_status == TransactionStatus.ACTIVE:
-            # An answer was not read. This rolls back, unless the branch is prepared already.
-            yield connection.close()
-        if connection.closed:
-            reconnected = connection = yield self._reconnect()
-            self._unwatch()
-            self._watched = watchdog.get().watch(connection.fileno(), GRACE_SECONDS)
-        try:
-            finish = yield from _finish_gen(connection, self._gid, self.bqual, commit)
-        finally:
-            if reconnected is not None:
-                self._unwatch()
-                yield reconnected.close()
-        self._end_as(finish, commit)
-
-    def _end_as(self, finish: Finish, commit: bool) -> None:
+            is_unknown = has_written and not self.is_connected
+            yield from self._rollback_unprepared_gen()
+            if is_unknown:
+                raise self._unknown(_text(exc)) from exc
+            raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
         self._end()
-        if finish not in (Finish.DONE, Finish.ALREADY):
-            outcome = "commit" if commit else "rollback"
-            raise BranchHeuristic(
-                finish,
-                f"{self._gid} in {self.resource.name!r}: the decision is {outcome}, found {finish.value}",
-            )
 
     def _commit_gen(self) -> Flow[None]:
-        if self._state == "ended":
-            return
-        invariant(self._state == "prepared", "cannot commit: branch is %s", self._state)
-        yield from self._finish_gen(True)
+        if self.phase is not Phase.ENDED:
+            invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
+            yield from self._finish_gen(True)
 
     def _rollback_gen(self) -> Flow[None]:
-        if self._state == "active":
+        if self.phase is Phase.ACTIVE:
             yield from self._rollback_unprepared_gen()
-        elif self._state != "ended":
+        elif self.phase is not Phase.ENDED:
             yield from self._finish_gen(False)
 
+    @property
+    def _can_finish_here(self) -> bool:
+        is_prepared_here = self.phase is Phase.PREPARED and not self._is_detached
+        return is_prepared_here and self._connection.status == TransactionStatus.IDLE
+
+    def _finish_gen(self, commit: bool) -> Flow[None]:
+        """Finish a branch that is prepared, or may be."""
+        if self._can_finish_here:
+            finish = yield from _finish_gen(self._connection, self._gid, self.bqual, commit)
+        else:
+            if not self._is_detached:
+                self._connection.close()  # it may have an unread answer
+            finish = yield self._finish_elsewhere(PreparedBranch(self.gtid, self.bqual, self._gid), commit)
+        if self.phase is Phase.PREPARING and finish is Finish.HEURISTIC_COMMIT:
+            finish = Finish.HAZARD  # after a crash, the number may belong to another transaction
+        self._end_as(finish, commit)
+
     def _rollback_unprepared_gen(self) -> Flow[None]:
-        """Roll back. If that fails, close the connection, which has the same effect."""
-        connection = self.connection
+        """Roll back. If that is not possible, close the connection, which has the same effect."""
+        connection = self._connection
         try:
-            if connection.info.transaction_status is TransactionStatus.ACTIVE:
-                yield connection.close()
-            elif self._is_managed:
-                yield connection.rollback()
-            elif not connection.closed:
-                yield connection.tpc_rollback()
+            if connection.status in (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN):
+                connection.close()
+            else:
+                yield from connection.rollback()
         except psycopg.Error:
-            yield connection.close()
+            connection.close()
         self._end()
 
-    def _unwatch(self) -> None:
-        watched, self._watched = self._watched, 0
-        watchdog.get().unwatch(watched)
-
-    def _end(self) -> None:
-        self._state = "ended"
+    def _release(self) -> None:
         self._unwatch()
-        if self._owns_connection:
-            self._owns_connection = False
+        if self._give_back is not None:
             self._restore_options()
-            self._release()
+            self._give_back()
 
 
 class PostgreSQLBranch(_Branch):
     """A branch on a blocking connection."""
 
     connection: psycopg.Connection[Any]
-    _finish_elsewhere: Callable[[PreparedBranch, bool], Finish] | None = None
 
-    def detach(self, finish: Callable[[PreparedBranch, bool], Finish]) -> None:
-        """Leave the connection of a prepared branch to its owner. The branch will end by `finish`: see `PostgreSQL.finish`."""
-        invariant(self._state == "prepared", "cannot detach: branch is %s", self._state)
+    def detach(self) -> None:
+        """Leave the connection of a prepared branch to its owner. One of the resource's connections will finish the branch."""
+        invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self._unwatch()
-        self._finish_elsewhere = finish
-
-    def _finish_gen(self, commit: bool) -> Flow[None]:
-        if self._finish_elsewhere is None:
-            yield from super()._finish_gen(commit)
-        else:
-            prepared = PreparedBranch(self._gtid, self.bqual, self._gid)
-            self._end_as(self._finish_elsewhere(prepared, commit), commit)
+        self._is_detached = True
 
     def has_snapshot(self) -> bool:
-        return run(self._has_snapshot_gen())
+        return self.resource.run(self._has_snapshot_gen())
 
     def prepare(self) -> Vote:
-        return run(self._prepare_gen())
+        return self.resource.run(self._prepare_gen())
 
     def commit_one_phase(self) -> None:
-        run(self._commit_one_phase_gen())
+        self.resource.run(self._commit_one_phase_gen())
 
     def commit(self) -> None:
-        run(self._commit_gen())
+        self.resource.run(self._commit_gen())
 
     def rollback(self) -> None:
-        run(self._rollback_gen())
+        self.resource.run(self._rollback_gen())
 
     def in_stages(self, method: str) -> Stages | None:
-        """See `Branch`. Connecting blocks, so a branch that would have to connect has no stages."""
-        if self._finish_elsewhere is not None or not statements.is_exchangeable(self.connection):
-            return None
-        status = self.connection.pgconn.transaction_status
-        if method == "prepare":
+        """See `Branch`. Connecting blocks, so a branch that may have to connect has no stages."""
+        if self._connection.is_blocking and method == "prepare":
             return stages_of(self._prepare_gen())
-        if method == "commit" and status == TransactionStatus.IDLE:
+        if self._connection.is_blocking and method == "commit" and self._can_finish_here:
             return stages_of(self._commit_gen())
         return None
 
-    def _pause(self, seconds: float) -> None:
-        self.resource._pause(seconds)
-
-    def _reconnect(self) -> psycopg.Connection[Any]:
-        return self.resource._connect()
-
-    def _release(self) -> None:
-        self.resource._give(self.resource._take_back(self.connection))
+    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish:
+        return self.resource.finish(branch, commit)
 
 
 class AsyncPostgreSQLBranch(_Branch, LoopBranch):
@@ -765,9 +666,9 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
 
     connection: psycopg.AsyncConnection[Any]
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+    def begin_gen(self) -> Flow[None]:
         self._loop = asyncio.get_running_loop()
+        return super().begin_gen()
 
     async def ahas_snapshot(self) -> bool:
         return await arun(self._has_snapshot_gen())
@@ -784,110 +685,47 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
     async def arollback(self) -> None:
         await arun(self._rollback_gen())
 
-    async def _pause(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
-    async def _reconnect(self) -> psycopg.AsyncConnection[Any]:
-        return await psycopg.AsyncConnection.connect(self.resource._conninfo, **self.resource._parameters)
-
-    def _release(self) -> None:
-        self.resource._agive(self.resource._take_back(self.connection), asyncio.get_running_loop())
+    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Awaitable[Finish]:
+        return asyncio.to_thread(self.resource.finish, branch, commit)
 
 
-def _begin_branch(*arguments: Any, **options: Any) -> PostgreSQLBranch:
-    branch = PostgreSQLBranch(*arguments, **options)
+def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
     try:
-        run(branch._begin_gen())
-    except BaseException:
-        if not branch._is_managed:  # a library cleans up its own connection
-            branch.abandon()
-        branch._unwatch()
-        raise
-    return branch
-
-
-async def _abegin_branch(*arguments: Any, **options: Any) -> AsyncPostgreSQLBranch:
-    branch = AsyncPostgreSQLBranch(*arguments, **options)
-    try:
-        await arun(branch._begin_gen())
-    except BaseException:
-        branch.abandon()
-        branch._unwatch()
-        raise
-    return branch
-
-
-def _finish_gen(connection: Any, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
-    try:
-        if not statements.is_exchangeable(connection):
-            yield connection.tpc_commit(gid) if commit else connection.tpc_rollback(gid)
-        elif connection.pgconn.transaction_status == TransactionStatus.INTRANS:
-            raise psycopg.ProgrammingError(f"{gid} cannot be ended within another transaction")
-        else:
-            verb = "COMMIT" if commit else "ROLLBACK"
-            yield from statements.exchange_gen(connection, f"{verb} PREPARED '{gid}'")
+        yield from connection.execute(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
     except pg.UndefinedObject:
-        evidence = _Evidence.read(bqual)
-        if evidence is None:
-            return Finish.HAZARD
-        return (yield from _how_it_ended_gen(connection, evidence, commit))
+        was_committed = yield from _was_committed_gen(connection, bqual)
+        return Finish.found(was_committed, commit)
     except pg.ObjectNotInPrerequisiteState as exc:
         raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
     return Finish.DONE
 
 
-def _how_it_ended_gen(connection: Any, evidence: _Evidence, commit: bool) -> Flow[Finish]:
+def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool | None]:
     """
-    Tell how a transaction ended that the server no longer lists.
+    Return whether a branch that is no longer prepared has committed, or None if its evidence does not prove either.
 
     Raises:
-        ResourceBusy: The server still works on it.
+        ResourceBusy: The server is still working on the transaction.
     """
+    name = BranchName.unpack(bqual)
+    if name is None or len(name.evidence) != _EVIDENCE.size:
+        return None
+    xid, its_system, its_timeline = _EVIDENCE.unpack(name.evidence)
     try:
-        status, system, timeline = yield from statements.query_gen(
-            connection, f"SELECT pg_xact_status(%s::xid8), {_SYSTEM}, {_TIMELINE}", [str(evidence.xid)]
-        )
+        rows = yield from connection.execute(f"SELECT pg_xact_status('{xid}'), {_SYSTEM}, {_TIMELINE}")
     except pg.InvalidParameterValue:
-        # "Transaction ID is in the future": the database was restored to a time before this transaction.
-        yield connection.rollback()
-        status, system, timeline = yield from statements.query_gen(
-            connection, f"SELECT 'lost', {_SYSTEM}, {_TIMELINE}"
-        )
-    yield connection.rollback()
-    now = _Evidence(0, _system_tag(system), int(timeline, 16))
-    if now.system != evidence.system:
-        return Finish.HAZARD
+        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
+        rows = yield from connection.execute(f"SELECT 'aborted', {_SYSTEM}, {_TIMELINE}")
+    ((status, system, timeline),) = rows
+    if _system_tag(system) != its_system:
+        return None
+    if status == "aborted":
+        return False  # even if the number was reused, because ours was lost in that case
+    if int(timeline, 16) != its_timeline:
+        return None  # after a restore or a promotion, the number may belong to another transaction
     if status == "in progress":
-        if now.timeline != evidence.timeline:
-            return Finish.HAZARD  # another transaction has the same number
-        raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
-    if status == "committed":
-        if now.timeline != evidence.timeline:
-            return Finish.HAZARD  # ours before the restore, or another one with the same number after it
-        return Finish.ALREADY if commit else Finish.HEURISTIC_COMMIT
-    if status in ("aborted", "lost"):
-        return Finish.HEURISTIC_ROLLBACK if commit else Finish.ALREADY
-    return Finish.HAZARD  # too old: the server no longer keeps its status
-
-
-def _is_usable(connection: Any) -> bool:
-    return not connection.closed and connection.pgconn.transaction_status in _USABLE
-
-
-_USABLE: Final = (TransactionStatus.IDLE, TransactionStatus.INTRANS)
-
-
-_CLOSED: Final = PGconn.connect_start(b"?")  # it is malformed, so nothing is opened
-_CLOSED.finish()
-
-
-def _refuse(*arguments: object, **options: object) -> NoReturn:
-    raise psycopg.ProgrammingError(HAS_ENDED)
-
-
-def _close_at_once(connection: _AnyConnection) -> None:
-    """Close without waiting. Nothing but the end of the session is left to send."""
-    connection.pgconn.finish()
+        raise ResourceBusy(f"transaction {xid} is still in progress")
+    return True if status == "committed" else None  # the server keeps no status for very old transactions
 
 
 def _text(error: BaseException) -> str:

@@ -30,7 +30,7 @@ from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.ops.parallel import Stages
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import text_of
-from coordlib.txn.resources.common import LoopBranch, ResourceBase, missing_driver
+from coordlib.txn.resources.common import LoopBranch, Phase, ResourceBase, missing_driver
 
 try:
     from sqlalchemy import exc as sa_errors
@@ -97,8 +97,7 @@ class _EngineResource(ResourceBase):
         return f"<{type(self).__name__} {self.name!r} over {self._adapter!r}>"
 
     def open(self, cluster: bytes) -> None:
-        """See `PostgreSQL.open` and `MariaDB.open`."""
-        self._call(self._adapter.open, cluster)
+        self._adapter.open(cluster)
         self._cluster = cluster
 
     def close(self) -> None:
@@ -151,7 +150,7 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
 
     def _make_adapter(self, options: dict[str, Any]) -> Any:
         def connect() -> Any:
-            pooled = self.engine.raw_connection()
+            pooled = self.engine.pool.recreate().connect()  # the engine's own pool may be exhausted
             connection = pooled.driver_connection
             pooled.detach()  # take it out of the engine's pool
             return connection
@@ -213,7 +212,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         return BridgedPostgreSQL(self.name, self._engine, **options)
 
     def _connection_of(self, pooled: Any) -> Any:
-        return self._adapter.bridge(pooled)
+        return pooled.dbapi_connection
 
     def _call(self, method: Callable[..., T], *arguments: object) -> T:
         if asyncio._get_running_loop() is None:
@@ -381,7 +380,7 @@ class SQLAlchemyBranch:
         """Refuse a second connection. SQLAlchemy would prepare its transaction under a name that recovery does not know."""
         if connection is self.connection or self._has_ended or self._is_abandoned:
             return
-        if self._branch._state == "ended":
+        if self._branch.phase is Phase.ENDED:
             why = "was committed, rolled back or closed: leave that to the transaction, or use begin_nested()"
         else:
             why = "used another engine: use one session for each engine"
@@ -400,7 +399,7 @@ class SQLAlchemyBranch:
     @property
     def needs_flush(self) -> bool:
         session = self.session
-        if session is None or self._failure is not None or self._branch._state != "active":
+        if session is None or self._failure is not None or self._branch.phase is not Phase.ACTIVE:
             return False
         return bool(session.new or session.dirty or session.deleted)
 
@@ -410,7 +409,7 @@ class SQLAlchemyBranch:
 
     @property
     def needs_seal(self) -> bool:
-        return not self._is_sealed and self._failure is None and self._branch._state == "active"
+        return not self._is_sealed and self._failure is None and self._branch.phase is Phase.ACTIVE
 
     def seal(self) -> None:
         """Let SQLAlchemy prepare: it calls the listeners of `before_commit`, and flushes for the last time."""
@@ -481,7 +480,7 @@ class SQLAlchemyBranch:
                 # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
                 with suppress(Exception):  # it is kept in `_failure`
                     self._context.run(self.seal)
-            if self._failure is not None or self._branch._state == "ended":
+            if self._failure is not None or self._branch.phase is Phase.ENDED:
                 why = self._failure or "the application ended the transaction itself"
                 raise BranchFailed(
                     f"the branch in {self.resource.name!r} was rolled back: {why}"
@@ -495,7 +494,7 @@ class SQLAlchemyBranch:
             raise
 
     def _abort(self) -> None:
-        if self._branch._state == "active":
+        if self._branch.phase is Phase.ACTIVE:
             self._branch.rollback()
         self._end_in_sqlalchemy(commit=False)
 
@@ -510,7 +509,8 @@ class SQLAlchemyBranch:
                 self._target.commit()
             else:
                 if not (
-                    self.connection.closed or (self._branch._state == "ended" and self._branch.is_connected)
+                    self.connection.closed
+                    or (self._branch.phase is Phase.ENDED and self._branch.is_connected)
                 ):
                     self.connection.invalidate()  # the engine's pool must not lend it again
                 self._target.rollback()
@@ -530,7 +530,7 @@ class SQLAlchemyBranch:
     # -- called by SQLAlchemy
 
     def handle_prepare(self) -> None:
-        if self._branch._state != "ended" and not self._is_sealed:
+        if self._branch.phase is not Phase.ENDED and not self._is_sealed:
             raise self._committed_by_application()
 
     def handle_commit(self) -> None:
@@ -546,7 +546,7 @@ class SQLAlchemyBranch:
         if self._is_abandoned and not self._has_ended:
             self._mark_ended()
             self.connection.invalidate()  # the engine's pool must not lend it again
-        elif self._branch._state == "active":
+        elif self._branch.phase is Phase.ACTIVE:
             # The application may give up an active branch. After prepare, only the decision ends it.
             self._branch.rollback()
 

@@ -1,15 +1,16 @@
 """SQLite, through the standard library. It cannot prepare, so it must be alone in its transaction, and commits in one phase.
 
-Traps, and how this adapter avoids them:
+The pitfalls, and how this adapter avoids them:
 
 * A commit must survive a power failure. So `synchronous` is set to FULL, or to EXTRA with journal mode DELETE, whose last
   commit could be undone otherwise. Lower settings are refused, and so are journals or databases in memory, and attached
   files, over which a commit is not atomic in WAL mode.
 * Python's driver commits implicitly: `with connection:`, `executescript()`, `commit()`. An authorizer refuses statements
-  that would begin, end or weaken the transaction. A connection has only one authorizer, and nobody can ask whether it has
-  one. So the resource uses only its own connections.
-* After a failed statement the transaction goes on. In this library an ignored error means a vote of NO. So the adapter
-  watches the cursors. A rollback to an earlier savepoint clears the error.
+  that would begin, end or weaken the transaction. A connection has only one authorizer, and there is no way to ask whether it
+  has one. So the resource uses only its own connections.
+* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter watches
+  the cursors. A rollback to an earlier savepoint clears the error.
+* SQLite has no statement timeout, so the `watchdog` interrupts statements that run past the transaction's timeout.
 """
 
 from __future__ import annotations
@@ -22,16 +23,18 @@ from typing import Any, Final, NoReturn
 
 from coordlib.config import milliseconds
 from coordlib.errors import ConfigError, UsageError
-from coordlib.txn.branches import BranchFailed, BranchUnknown, Enlistable, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.resources.common import (
     HAS_ENDED,
     BranchBase,
     Failures,
     IdleConnections,
+    Phase,
     ResourceBase,
     check_configure,
     error_of,
 )
+from coordlib.txn.resources.watchdog import watchdog
 
 __all__ = ["SQLite", "SQLiteBranch"]
 
@@ -183,23 +186,12 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         self._timeout = milliseconds(timeout, "timeout", low=0) / 1000
         self._idle: IdleConnections[_Connection] = IdleConnections(idle_max, _Connection.close)
 
-    def open(self, cluster: bytes) -> None:
-        """
-        Check that the file can be opened, and that its commits are durable.
-
-        Raises:
-            ConfigError: A setting is wrong; the message names it.
-            sqlite3.Error: The file cannot be opened.
-        """
-        self._idle.give(self._connect())
-        self._cluster = cluster
-
     def close(self) -> None:
         """Close the idle connections. Live branches keep theirs."""
         self._idle.clear()
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Whether the same transaction may succeed the next time: the database was locked."""
+        """Return True if the database was locked, so that the transaction may succeed if it runs again."""
         return (getattr(error_of(sqlite3.Error, error), "sqlite_errorcode", 0) & 0xFF) in _BUSY_CODES
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLiteBranch:
@@ -207,12 +199,13 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         Begin a branch, and lock the database for writing.
 
         Raises:
-            sqlite3.OperationalError: Another connection held the lock until the transaction's timeout.
+            ConfigError: The database is not a durable file. The message names the setting.
+            sqlite3.OperationalError: The file cannot be opened, or another connection held the lock until the timeout.
         """
         self.check_bqual(bqual)
         connection = self._idle.take() or self._connect()
         try:
-            return SQLiteBranch(self, connection, gtid, bqual, remaining_s)
+            return SQLiteBranch(self, connection, gtid, bqual, remaining_s, self._idle.give)
         except BaseException:
             with contextlib.suppress(sqlite3.Error), connection.own_statements():
                 connection.rollback()  # closing keeps the lock while a traceback refers to a cursor
@@ -304,14 +297,23 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         gtid: bytes,
         bqual: bytes,
         remaining_s: Callable[[], float],
+        give_back: Callable[[_Connection], None],
     ) -> None:
-        super().__init__(resource, connection, gtid, bqual, remaining_s)  # states: active, ended
+        super().__init__(resource, connection, gtid, bqual, remaining_s)
+        self._give_back = give_back
         connection.failures = Failures()
         self.session = connection.lent_as = _Proxy(connection)
         with connection.own_statements():
             self._limit_waiting()
             # Lock for writing at once. A transaction that reads first cannot write any more after another one has written.
             connection.execute("BEGIN IMMEDIATE")
+        self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
+
+    def _interrupt(self) -> float:
+        """Interrupt the running statement. This is repeated until the branch ends, because later ones are not affected."""
+        with contextlib.suppress(sqlite3.ProgrammingError):  # the application has closed the connection
+            self.connection.interrupt()
+        return 0.0
 
     def prepare(self) -> Vote:
         raise UsageError(f"{self.resource.name!r} is a SQLite database, and cannot prepare")
@@ -320,21 +322,23 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         raise UsageError(f"{self.resource.name!r} is a SQLite database, and has no prepared branches")
 
     def rollback(self) -> None:
-        if self._state == "ended":
+        if self.phase is Phase.ENDED:
             return
+        self._unwatch()
         connection = self.connection
         try:
             with connection.own_statements():
                 connection.rollback()
         except sqlite3.Error:
             connection.close()
-            self._state = "ended"
+            self.phase = Phase.ENDED
         else:
             self._end()
 
     def commit_one_phase(self) -> None:
-        if self._state == "ended":
+        if self.phase is Phase.ENDED:
             raise BranchFailed(f"the branch in {self.resource.name!r} has rolled back")
+        self._unwatch()
         connection, name = self.connection, self.resource.name
         problem, cause = connection.failures.problem(), connection.failures.error
         if problem is None and not connection.in_transaction:
@@ -352,20 +356,17 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
                 self.rollback()
                 raise BranchFailed(f"{name!r} did not commit: {exc}") from exc
             connection.close()
-            self._state = "ended"
-            raise BranchUnknown(f"{name!r} failed during commit, and may have committed: {exc}") from exc
+            self.phase = Phase.ENDED
+            raise self._unknown(str(exc)) from exc
         self._end()
 
     def _limit_waiting(self) -> None:
-        milliseconds = max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
-        self.connection.execute(f"PRAGMA busy_timeout = {milliseconds}")
+        self.connection.execute(f"PRAGMA busy_timeout = {self._remaining_ms()}")
 
-    def _end(self) -> None:
-        self._state = "ended"
-        connection = self.connection
+    def _release(self) -> None:
         self._restore_options()
-        connection.lent_as = None
-        self.resource._idle.give(connection)
+        self.connection.lent_as = None
+        self._give_back(self.connection)
 
 
 def _value(connection: sqlite3.Connection, sql: str) -> Any:

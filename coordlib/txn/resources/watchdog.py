@@ -1,10 +1,12 @@
-"""Shut down connections to a database server that stops answering.
+"""
+Time limits for a database that has stopped answering.
 
-A healthy server ends statements and idle sessions at their timeouts. A stopped server, or a network that drops all packets,
-does not, and the operating system would wait for two hours. Drivers have no timeout for each answer, but every driver
-stops waiting when its socket is shut down.
+A healthy server ends statements and idle sessions at their timeouts. A frozen server, or one behind a network that drops all
+packets, does not, and the operating system would wait for hours. Drivers have no common timeout for an answer, but every driver
+stops waiting when its socket is shut down. So the watchdog's thread shuts down each socket that is watched for too long.
 
-What must not live here: the meaning of a broken connection for its branch (see the adapters).
+While a driver is still connecting, its socket is not accessible. `connect_in_time` covers that for drivers whose own timeout
+we cannot set.
 """
 
 from __future__ import annotations
@@ -13,60 +15,65 @@ import itertools
 import logging
 import socket
 import threading
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final, TypeVar
 
 from coordlib import fork, system
 
-__all__ = ["GRACE_SECONDS", "Watchdog", "watchdog"]
+__all__ = ["GRACE_SECONDS", "Watchdog", "connect_in_time", "watchdog", "watching"]
 
 log = logging.getLogger("coordlib")
 
+C = TypeVar("C")
+
 GRACE_SECONDS: Final = 2.0
-"""Time after the transaction's timeout in which the server may end a late statement by itself."""
+"""The time after a transaction's deadline in which a healthy server can still answer."""
 
 _CHECK_EVERY_SECONDS: Final = 0.25
-_IDLE_CHECKS_MAX: Final = 20  # without any connection to watch; then the thread ends
+_IDLE_CHECKS_MAX: Final = 20
 
-
-class _Watched(NamedTuple):
-    file: int
-    identity: int  # file numbers are reused; this tells whether it is still the same socket
-    until: float
-    is_extended: bool = False
+Action = Callable[[], float | None]
+"""What to do when the time is up. It returns the number of seconds after which it must be called again, or None."""
 
 
 class Watchdog:
-    """Thread-safe. The thread ends when there is nothing to watch."""
+    """Calls actions when their time is up. Thread-safe. Its thread ends when there has been nothing to watch for a while."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._watched: dict[int, _Watched] = {}
+        self._watched: dict[int, tuple[float, Action]] = {}
         self._numbers = itertools.count(1)
         self._thread: threading.Thread | None = None
 
-    def watch(self, file: int, seconds: float) -> int:
+    def watch(self, descriptor: int, seconds: float) -> int:
         """
-        Shut this socket down after `seconds`, unless `unwatch` is called with the returned number before.
+        Shut a socket down after `seconds`, unless `unwatch` is first called with the returned number.
 
-        A socket with an unread answer gets `GRACE_SECONDS` more: its thread may be waiting for another server.
+        A socket with an unread answer gets `GRACE_SECONDS` more, because its thread may be waiting for another server.
 
         Raises:
             OSError: The socket is closed.
         """
-        watched = _Watched(file, system.identify_socket(file), monotonic() + seconds)
+        return self.call_after(seconds, _Socket(descriptor).expire)
+
+    def call_after(self, seconds: float, action: Action) -> int:
+        """Like `watch`, but call `action`, which must neither block nor raise."""
         number = next(self._numbers)
         with self._lock:
             if self._thread is None:
                 thread = threading.Thread(target=self._run, name="coordlib-watchdog", daemon=True)
-                thread.start()  # if it fails, the next call tries again
+                thread.start()  # if this fails, the next call tries again
                 self._thread = thread
-            self._watched[number] = watched
+            self._watched[number] = monotonic() + seconds, action
         return number
 
     def unwatch(self, number: int) -> None:
-        """Stop watching a socket. Does nothing if it was shut down or is not watched."""
+        """Cancel a call of `watch` or `call_after`. Idempotent."""
         with self._lock:
             self._watched.pop(number, None)
 
@@ -79,45 +86,81 @@ class Watchdog:
                 if idle_checks > _IDLE_CHECKS_MAX:
                     self._thread = None
                     return
-                expired = self._take_expired(monotonic())
-            for watched in expired:
-                _shut_down(watched)
-
-    def _take_expired(self, now: float) -> list[_Watched]:
-        expired = []
-        for number, watched in list(self._watched.items()):
-            if now < watched.until:
-                continue
-            if watched.is_extended or not _has_answer(watched.file):
-                expired.append(self._watched.pop(number))
-            else:
-                self._watched[number] = watched._replace(until=now + GRACE_SECONDS, is_extended=True)
-        return expired
+                now = monotonic()
+                expired = {number: action for number, (due, action) in self._watched.items() if due <= now}
+            delays = {number: action() for number, action in expired.items()}
+            with self._lock:
+                for number, delay in delays.items():
+                    if self._watched.pop(number, None) and delay is not None:
+                        self._watched[number] = now + delay, expired[number]
 
 
-def _has_answer(file: int) -> bool:
-    poller = system.open_poll()
-    poller.register(file, system.POLLIN)
-    try:
-        return any(events & system.POLLIN for _, events in poller.poll(0))
-    except OSError:  # it is closed
-        return False
+class _Socket:
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._identity = system.identify_socket(descriptor)
+        self._is_extended = False
 
-
-def _shut_down(watched: _Watched) -> None:
-    # Another thread may close the file, and its number may be reused. The duplicate's number is ours.
-    with (
-        suppress(OSError),
-        system.duplicate_socket(watched.file) as connection,
-    ):  # OSError: it has ended already
-        if system.identify_socket(connection.fileno()) == watched.identity:
+    def expire(self) -> float | None:
+        # Another thread may close the descriptor at any time, and it may then be reused. So work with a duplicate.
+        with suppress(OSError), system.duplicate_socket(self._descriptor) as duplicate:
+            if system.identify_socket(duplicate.fileno()) != self._identity:
+                return None
+            if not self._is_extended and _is_readable(duplicate):
+                self._is_extended = True
+                return GRACE_SECONDS
+            duplicate.shutdown(socket.SHUT_RDWR)
             log.warning(
-                "a connection to a database is shut down after its transaction's timeout: the server does not answer, or the "
-                "branch still waits for its outcome",
+                "a connection to a database was shut down, because the server did not answer in time or its transaction "
+                "was still open after the timeout",
                 extra={"event": "transaction.no-answer"},
             )
-            connection.shutdown(socket.SHUT_RDWR)
+        return None
+
+
+def _is_readable(connection: socket.socket) -> bool:
+    poller = system.open_poll()
+    poller.register(connection.fileno(), system.POLLIN)
+    return any(events & system.POLLIN for _, events in poller.poll(0))
 
 
 watchdog: Final = fork.PerProcess(Watchdog)
 """The watchdog of each process. A forked child does not watch its parent's connections."""
+
+
+@contextmanager
+def watching(descriptor: int, seconds: float) -> Iterator[None]:
+    """Shut a socket down if the block takes longer than `seconds`. The driver then raises its error for a lost connection."""
+    number = watchdog.get().watch(descriptor, seconds)
+    try:
+        yield
+    finally:
+        watchdog.get().unwatch(number)
+
+
+def connect_in_time(connect: Callable[[], C], close: Callable[[C], object], seconds: float | None) -> C:
+    """
+    Call `connect` on another thread, and raise `TimeoutError` if it has not returned after `seconds`.
+
+    The thread then lives until the driver gives up. If it gets a connection after all, it passes that to `close`.
+    """
+    attempt: Future[C] = Future()
+
+    def run() -> None:
+        try:
+            attempt.set_result(connect())
+        except BaseException as error:
+            attempt.set_exception(error)
+
+    def discard(_: object) -> None:
+        if attempt.exception() is None:
+            close(attempt.result())
+
+    try:
+        threading.Thread(
+            target=partial(copy_context().run, run), name="coordlib-connect", daemon=True
+        ).start()
+        return attempt.result(seconds)
+    except BaseException:
+        attempt.add_done_callback(discard)
+        raise

@@ -13,12 +13,11 @@ import pytest
 
 import coordlib
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
-from coordlib.txn.branches import Resource
+from coordlib.txn.branches import Resource, ResourceBusy
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
-from coordlib.txn.resources import statements
-from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import AsyncPostgreSQLBranch, PostgreSQL
+from coordlib.txn.resources.psycopg_internals import PsycopgConnection
 from tests.programs import until
 
 T = TypeVar("T")
@@ -38,6 +37,11 @@ def new_gtid() -> bytes:
 def names(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes, Callable[[], float]]:
     """The gtid, the bqual and the timeout of a new branch, as an initiator gives them to a resource."""
     return new_gtid(), BranchName(resource.tag, node_tag("n1"), 1).pack(), lambda: seconds
+
+
+def opened(resource: R) -> R:
+    resource.open(CLUSTER)
+    return resource
 
 
 def sql(connection: Any, text: str, *parameters: object) -> list[Any]:
@@ -183,18 +187,18 @@ class Postgres(Database[PostgreSQL]):
         sql(self.look, "SELECT pg_terminate_backend(%s, 60000)", session)
 
     def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
-        connection, exchange_gen = branch.connection, statements.exchange_gen
+        connection, execute = branch.connection, PsycopgConnection.execute
         session = self.session_of(connection)
 
-        def exchanged(where: psycopg.Connection[Any], text: str) -> Any:
-            if where is not connection or not text.startswith(step.upper()):
-                return (yield from exchange_gen(where, text))
+        def executed(where: PsycopgConnection, text: str) -> Any:
+            if where.driver is not connection or not text.removeprefix("SELECT; ").startswith(step.upper()):
+                return (yield from execute(where, text))
             if is_done:
-                yield from exchange_gen(where, text)
+                yield from execute(where, text)
             self.disconnect(session)
-            return (yield from exchange_gen(where, "SELECT 1" if is_done else text))
+            return (yield from execute(where, "SELECT 1" if is_done else text))
 
-        self.stack.enter_context(pytest.MonkeyPatch.context()).setattr(statements, "exchange_gen", exchanged)
+        self.stack.enter_context(pytest.MonkeyPatch.context()).setattr(PsycopgConnection, "execute", executed)
 
 
 class Maria(Database[MariaDB]):
@@ -236,9 +240,9 @@ class Maria(Database[MariaDB]):
             self.disconnect(self.session_of(connection))
             return original(connection, "SELECT 1" if is_done else statement, unbuffered)
 
-        branch._watch.end()
+        branch._statements.end()
         connection.query = query
-        branch._watch.end = lambda: None
+        branch._statements.end = lambda: None
 
 
 Either = Postgres | Maria

@@ -218,6 +218,20 @@ def test_a_prepared_branch_outlives_its_connection(run: Run, finisher: str) -> N
     assert run(scenario) == ["a"]
 
 
+def test_a_dead_connection_is_discarded_from_the_pool(run: Run, postgres: Postgres) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        async with cluster.transaction() as tx:
+            postgres_pid = await (await tx.enlist(rows)).scalar(text("SELECT pg_backend_pid()"))
+        await asyncio.to_thread(postgres.disconnect, postgres_pid)
+        with pytest.raises(DBAPIError):
+            async with cluster.transaction() as tx:
+                await (await tx.enlist(rows)).execute(text("SELECT 1"))
+        async with cluster.transaction() as tx:
+            (await tx.enlist(rows)).add(Row(name="a"))
+
+    assert run(scenario, pool_size=1, max_overflow=0) == ["a"]
+
+
 def test_a_column_mints_its_default(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         ids = cluster.ids()

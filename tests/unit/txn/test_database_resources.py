@@ -21,6 +21,7 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import cluster_tag
+from coordlib.txn.resources.common import Phase
 from tests.unit.txn.databases import INSERT, Either, Postgres, names, sql, when_free
 
 LOST = (psycopg.OperationalError, pymysql.OperationalError)
@@ -42,7 +43,7 @@ def test_a_branch_is_prepared_and_ended(db: Either, end: str, rows: list[str]) -
     assert branch.prepare() is Vote.YES
     assert db.rows() == []
     (found,) = db.resource.prepared()
-    assert (found.gtid, found.bqual) == (branch._gtid, branch.bqual)
+    assert (found.gtid, found.bqual) == (branch.gtid, branch.bqual)
     for _ in range(2):
         getattr(branch, end)()
         assert db.rows() == rows
@@ -146,19 +147,27 @@ def test_the_reply_to_prepare_is_lost(db: Either, is_done: bool) -> None:
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_the_connection_is_lost_during_a_one_phase_commit(db: Either, is_done: bool) -> None:
-    """MariaDB's marker proves a commit. PostgreSQL has no proof, because it reuses transaction numbers after a crash."""
-    branch = db.written()
-    db.cut(branch, "commit", is_done=is_done)
-    if not is_done:
-        with pytest.raises(BranchFailed, match="nothing was committed"):
-            branch.commit_one_phase()
-    elif isinstance(db, Postgres):
-        with pytest.raises(BranchUnknown):
-            branch.commit_one_phase()
-    else:
+def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(
+    db: Either, is_done: bool
+) -> None:
+    db.cut(branch := db.written(), "commit", is_done=is_done)
+    with pytest.raises(BranchUnknown, match="may or may not"):
         branch.commit_one_phase()
     assert db.rows() == (["a"] if is_done else [])
+
+
+@pytest.mark.parametrize("step", ["commit_one_phase", "commit"])
+def test_an_error_while_cleaning_up_does_not_hide_a_commit(
+    db: Either, step: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    branch = db.written()
+    if step == "commit":
+        branch.prepare()
+    monkeypatch.setattr(branch, "_restore_options", lambda: 1 / 0)
+    with contextlib.closing(branch.connection):
+        getattr(branch, step)()
+    assert db.rows() == ["a"]
+    assert "cleaning up after it failed" in caplog.text
 
 
 @pytest.mark.parametrize("is_done", [True, False])
@@ -207,7 +216,7 @@ def test_recovery_finds_only_branches_of_its_cluster_and_resource(db: Either) ->
     branches = [db.written(str(number), resource) for number, resource in enumerate(resources)]
     for branch in branches:
         branch.prepare()
-    assert [found[:2] for found in db.resource.prepared()] == [(branches[0]._gtid, branches[0].bqual)]
+    assert [found[:2] for found in db.resource.prepared()] == [(branches[0].gtid, branches[0].bqual)]
     for branch in branches:
         branch.rollback()
 
@@ -223,6 +232,6 @@ def test_a_branch_that_was_ended_by_hand(db: Either, verb: str, heuristic: Finis
     db.end_by_hand(verb, branch)
     with pytest.raises(BranchHeuristic) as caught:
         branch.rollback() if verb == "COMMIT" else branch.commit()
-    assert (caught.value.finish, branch._state) == (heuristic, "ended")
+    assert (caught.value.finish, branch.phase) == (heuristic, Phase.ENDED)
     getattr(branch, verb.lower())()
     assert db.resource.finish(found, verb == "COMMIT") is Finish.ALREADY

@@ -56,14 +56,13 @@ import psycopg
 import pytest
 
 from coordlib.api.transactions import agent
-from coordlib.errors import CoordError, HeuristicOutcome, TransactionAborted
+from coordlib.errors import CoordError, HeuristicOutcome, TransactionAborted, TransactionOutcomeUnknown
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.driver import monotonic_ms, wall_ms
 from coordlib.ops.request import OpGen, Request
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn import commit
-from coordlib.txn.branches import Finish
-from coordlib.txn.resources.common import ResourceBusy
+from coordlib.txn.branches import Finish, ResourceBusy
 from coordlib.txn.resources.mariadb import MariaDB, MariaDBBranch
 from coordlib.txn.resources.postgresql import PostgreSQLBranch
 from coordlib.txn.service import RemoteParticipant, Status, Verb, decode_service_call, decode_service_reply
@@ -286,11 +285,11 @@ def test_database_server_dies_after_its_vote(
 
 
 def test_server_dies_during_a_one_phase_commit(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After its restart the server tells by the transaction's number that nothing was committed."""
+    """The caller cannot know whether the server received the COMMIT."""
     server = stage.databases["first"].server
     kind = (PostgreSQLBranch, "_commit_unprepared_gen")
     strike_once(monkeypatch, [kind], lambda branch: server.restart(), is_after=False)
-    with pytest.raises(TransactionAborted, match="nothing was committed"):
+    with pytest.raises(TransactionOutcomeUnknown):
         book(stage, "r15-server", ["first"])
     stage.await_end("r15-server", NOWHERE, Bounds.told)
 

@@ -19,13 +19,13 @@ from coordlib.txn.branches import (
     BranchUnknown,
     Finish,
     PreparedBranch,
+    ResourceBusy,
     Vote,
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
-from coordlib.txn.resources.common import ResourceBusy
 from coordlib.txn.resources.mariadb import MARKER_TABLE, MariaDB
 from tests.unit.txn.conftest import Clock, stopped
-from tests.unit.txn.databases import CLUSTER, INSERT, Maria, sql, when_free
+from tests.unit.txn.databases import INSERT, Maria, names, opened, sql, when_free
 
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 
@@ -62,7 +62,7 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(maria: Maria) -> Non
         sql(connection, "INSERT INTO item VALUES ('a')")
     sql(connection, "savepoint `late`")
     sql(connection, "ROLLBACK TO SAVEPOINT late")
-    assert branch._watch.problem() is not None
+    assert branch._statements.problem() is not None
     sql(connection, "rollback work to early")
     sql(connection, "INSERT INTO item VALUES ('b')")
     sql(connection, "RELEASE SAVEPOINT early")
@@ -158,7 +158,7 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
     (found,) = maria.resource.prepared()
     sql(branch.connection, "DO RELEASE_ALL_LOCKS()")  # as if the connection had closed
     monkeypatch.setattr("coordlib.txn.resources.mariadb._DETACHED_S", 0.0)
-    monkeypatch.setattr(maria.resource, "_finish_on", lambda *_: Finish.DONE)
+    monkeypatch.setattr(maria.resource, "finish_on", lambda *_: Finish.DONE)
     for commit in (True, False):
         with pytest.raises(ResourceBusy):
             maria.resource.finish(found, commit)
@@ -222,7 +222,8 @@ def test_old_markers_are_pruned(maria: Maria) -> None:
     for gtid in (old, kept, new):
         branch = orders.begin(gtid, bqual, lambda: 30.0)
         sql(branch.connection, INSERT, gtid.hex())
-        branch.commit_one_phase()
+        branch.prepare()
+        branch.commit()
     assert orders.finish(PreparedBranch(old, bqual, ""), True) is Finish.ALREADY
     for _ in range(2):
         assert orders.prepared() == []
@@ -237,12 +238,52 @@ def test_old_markers_are_pruned(maria: Maria) -> None:
 # -- failures
 
 
-def test_a_one_phase_commit_with_an_unknown_outcome(maria: Maria) -> None:
-    """Without markers, the error claims neither success nor failure."""
-    branch = maria.written("a", maria.open(has_markers=False))
-    maria.cut(branch, "commit", is_done=True)
+def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(maria: Maria) -> None:
+    """A server that shuts down sends an error, and the driver considers the connection open until its next use."""
+    branch = maria.written()
+    connection, query = branch.connection, pymysql.connections.Connection.query
+
+    def shutting_down(statement: str, unbuffered: bool = False) -> int:
+        result = query(connection, statement, unbuffered)
+        if statement.startswith("XA COMMIT"):
+            raise pymysql.OperationalError(1053, "Server shutdown in progress")
+        return result
+
+    branch._statements.end = lambda: None
+    connection.query = shutting_down
     with pytest.raises(BranchUnknown):
         branch.commit_one_phase()
+    assert maria.rows() == ["a"]
+
+
+def test_without_markers_a_lost_prepare_is_no_hazard(maria: Maria) -> None:
+    branch = maria.written("a", maria.open(has_markers=False))
+    maria.cut(branch, "prepare", is_done=False)
+    with pytest.raises(pymysql.OperationalError):
+        branch.prepare()
+    when_free(branch.rollback)
+
+
+def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
+    """The server was the primary when the resource checked it."""
+    assert maria.resource.prepared() == []
+    sql(maria.look, "SET GLOBAL read_only = ON")
+    try:
+        with pytest.raises(pymysql.OperationalError, match="replica"):
+            maria.resource.finish(PreparedBranch(*names(maria.resource)[:2], ""), True)
+    finally:
+        sql(maria.look, "SET GLOBAL read_only = OFF")
+
+
+def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery_looks(maria: Maria) -> None:
+    sql(maria.look, "CREATE DATABASE IF NOT EXISTS tenant")
+    assert maria.open("tenant", database="tenant").prepared() == []  # it has a marker table, too
+    branch = maria.written()
+    sql(branch.connection, "USE tenant")
+    branch.prepare()
+    branch.commit()
+    found = PreparedBranch(branch.gtid, branch.bqual, "")
+    assert maria.open().finish(found, True) is Finish.ALREADY
 
 
 def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clock) -> None:
@@ -264,7 +305,7 @@ def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clo
     assert maria.rows() == ["c"]
 
 
-# -- checks at registration
+# -- checks at the first use
 
 
 @pytest.mark.parametrize(
@@ -275,27 +316,22 @@ def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clo
         ("5.5.5-10.3.1-MariaDB-log", "10.5 or later"),
     ],
 )
-def test_unsupported_servers_are_refused(
-    maria: Maria, monkeypatch: pytest.MonkeyPatch, version: str, message: str
-) -> None:
+def test_unsupported_servers_are_refused(maria: Maria, version: str, message: str) -> None:
     """Before 10.5 a prepared branch was rolled back with its connection."""
-    resource = maria.make()
-    original = resource._connect
 
     def connect() -> Any:
-        connection = original()
+        connection = maria.connect()
         query = connection.query
 
-        def answer(statement: str | bytes, unbuffered: bool = False) -> int:
+        def answer(statement: str | bytes, unbuffered: bool = False) -> Any:
             text = statement.decode() if isinstance(statement, bytes) else statement
             return query(text.replace("VERSION()", f"'{version}'"), unbuffered)
 
         vars(connection)["query"] = answer
         return connection
 
-    monkeypatch.setattr(resource, "_connect", connect)
     with pytest.raises(ConfigError, match=message):
-        resource.open(CLUSTER)
+        maria.begin(opened(MariaDB("stock", connect=connect)))
 
 
 @pytest.mark.skipif(not GALERA.exists(), reason="Galera is not installed: apt-get install galera-4")
@@ -315,14 +351,14 @@ def test_a_server_with_galera_is_refused() -> None:
     }
     server = MariaDBServer(*(f"--{name}={value}" for name, value in settings.items()))
     with server, pytest.raises(ConfigError, match="Galera"):
-        MariaDB("stock", **server.options("mysql"), is_durable=False).open(CLUSTER)
+        opened(MariaDB("stock", **server.options("mysql"), is_durable=False)).prepared()
 
 
 def test_a_replica_is_refused(maria: Maria) -> None:
     sql(maria.look, "SET GLOBAL read_only = ON")
     try:
         with pytest.raises(ConfigError, match="primary"):
-            maria.open()
+            maria.open().prepared()
     finally:
         sql(maria.look, "SET GLOBAL read_only = OFF")
 
@@ -330,13 +366,13 @@ def test_a_replica_is_refused(maria: Maria) -> None:
 def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
     """Each message says what to set or to run, and which argument works without it."""
     with pytest.raises(ConfigError, match="innodb_flush_log_at_trx_commit = 2"):
-        maria.open(is_durable=True)
+        maria.open(is_durable=True).prepared()
     with pytest.raises(ConfigError, match="no database selected"):
-        maria.open(database=None)
+        maria.open(database=None).prepared()
     sql(maria.look, "CREATE OR REPLACE USER clerk IDENTIFIED BY ''")
     sql(maria.look, "GRANT SELECT ON shop.item TO clerk")
     sql(maria.look, f"DROP TABLE IF EXISTS {MARKER_TABLE}")
     with pytest.raises(ConfigError, match=f"CREATE TABLE IF NOT EXISTS shop.{MARKER_TABLE}"):
-        maria.open(user="clerk")
-    maria.open(user="clerk", has_markers=False)
+        maria.open(user="clerk").prepared()
+    maria.open(user="clerk", has_markers=False).prepared()
     sql(maria.look, "DROP USER clerk")

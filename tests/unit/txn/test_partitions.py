@@ -158,7 +158,7 @@ def test_database_is_cut_off_from_the_initiator_after_the_decision(
 
 @pytest.mark.parametrize("direction", ["request", "answer"])
 def test_database_is_cut_off_during_a_one_phase_commit(stage: Stage, links: Links, direction: str) -> None:
-    """The transaction's number can prove a rollback, but not a commit: a crashed server may reuse it."""
+    """The outcome is unknown, whichever message was lost."""
     number = f"p8-{direction}"
     initiator = waiting(stage, number, ["second"], pause="before-one-phase")
     link = ("initiator", "second") if direction == "request" else ("second", "initiator")
@@ -168,6 +168,6 @@ def test_database_is_cut_off_during_a_one_phase_commit(stage: Stage, links: Link
     has_happened = direction == "answer"
     stage.until(lambda: (stage.found(number) == ["second"]) is has_happened, Bounds.answer)
     links.heal()
-    assert initiator.said().startswith("TransactionOutcomeUnknown " if has_happened else "aborted vote-no")
+    assert initiator.said().startswith("TransactionOutcomeUnknown ")
     stage.await_end(number, ["second"] if has_happened else NOWHERE, Bounds.told)
     stage.rest(initiator)

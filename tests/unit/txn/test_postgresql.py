@@ -18,16 +18,17 @@ from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import (
     AsyncBranch,
     BranchFailed,
-    BranchUnknown,
     Finish,
     PreparedBranch,
+    ResourceBusy,
     Vote,
 )
 from coordlib.txn.gtid import BranchName
-from coordlib.txn.resources import statements
-from coordlib.txn.resources.common import ResourceBusy, run
+from coordlib.txn.resources import psycopg_internals
+from coordlib.txn.resources.common import Phase, run
 from coordlib.txn.resources.postgresql import PostgreSQL
-from tests.unit.txn.databases import CLUSTER, INSERT, Postgres, names, sql, when_free
+from coordlib.txn.resources.psycopg_internals import PsycopgConnection
+from tests.unit.txn.databases import INSERT, Postgres, names, opened, sql, when_free
 
 
 def _one(connection: psycopg.Connection[Any], text: str, *parameters: object) -> Any:
@@ -71,27 +72,9 @@ def test_the_drivers_commit_is_refused(postgres: Postgres) -> None:
     assert postgres.rows() == ["a"]
 
 
-@pytest.mark.parametrize("is_known", [True, False])
-def test_a_branch_sets_its_timeouts_in_one_message(
-    postgres: Postgres, is_known: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With an unknown version of the driver it takes two messages. The behaviour is the same."""
-    postgres.begin().rollback()  # the connection's facts are cached now
-    messages: list[str] = []
-    exchange_gen = statements.exchange_gen
-
-    def noted(connection: psycopg.Connection[Any], text: str) -> Any:
-        messages.append(text)
-        return exchange_gen(connection, text)
-
-    monkeypatch.setattr(statements, "_HAS_START_COMMAND", is_known)
-    monkeypatch.setattr(statements, "exchange_gen", noted)
+def test_a_branch_leaves_the_choice_of_the_isolation_level_to_the_application(postgres: Postgres) -> None:
     branch = postgres.begin()
     connection, session = branch.connection, branch.connection.pgconn
-    (first,) = messages
-    assert first.startswith("BEGIN; SET LOCAL" if is_known else "SET LOCAL")
-    with pytest.raises(psycopg.ProgrammingError, match="two-phase"):
-        connection.commit()
     connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
     assert connection.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
     assert connection.execute("SHOW statement_timeout").fetchone() != ("0",)
@@ -145,7 +128,7 @@ def test_a_shorter_statement_timeout_of_the_application_stays(postgres: Postgres
     connection = branch.connection
     assert connection.execute("SHOW statement_timeout").fetchone() == ("30s",)
     branch.rollback()
-    assert postgres.resource._with_connection(lambda idle: _one(idle, "SHOW statement_timeout")) == "0"
+    assert postgres.resource._with_connection(lambda idle: _one(idle.driver, "SHOW statement_timeout")) == "0"
     with postgres.connect(options="-c statement_timeout=250") as own:
         enlisted = postgres.enlist(own)
         assert own.execute("SHOW statement_timeout").fetchone() == ("250ms",)
@@ -250,7 +233,7 @@ def test_evidence_from_before_a_restore_is_not_trusted(
             (its_timeline + timeline).to_bytes(4, "big"),
         )
     )
-    told = PreparedBranch(branch._gtid, name._replace(evidence=evidence).pack(), "")
+    told = PreparedBranch(branch.gtid, name._replace(evidence=evidence).pack(), "")
     assert postgres.resource.finish(told, True) is if_commit
     assert postgres.resource.finish(told, False) is if_rollback
 
@@ -266,27 +249,43 @@ def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> No
     assert name is not None
     running = name._replace(evidence=int(xid).to_bytes(8, "big") + name.evidence[8:]).pack()
     with pytest.raises(ResourceBusy):
-        postgres.resource.finish(PreparedBranch(branch._gtid, running, ""), True)
+        postgres.resource.finish(PreparedBranch(branch.gtid, running, ""), True)
     branch.rollback()
 
 
 # -- failures
 
 
-def test_a_one_phase_commit_with_an_unknown_outcome(
-    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+def test_a_reused_transaction_number_is_not_taken_for_a_branch_whose_prepare_was_lost(
+    postgres: Postgres,
 ) -> None:
-    """The error claims neither success nor failure."""
+    """The number had not reached the disk when the server crashed, and another transaction has committed with it."""
     branch = postgres.written()
-    postgres.cut(branch, "commit", is_done=True)
+    postgres.cut(branch, "prepare", is_done=False)
+    with pytest.raises(psycopg.OperationalError):
+        branch.prepare()
+    stranger = postgres.written("stranger")
+    stranger.prepare()
+    stranger.commit()
+    branch.bqual = stranger.bqual  # which has the number
+    branch.rollback()
+    assert postgres.rows() == ["stranger"]
 
-    def refuse() -> psycopg.Connection[Any]:
-        raise psycopg.OperationalError("nobody listens")
 
-    monkeypatch.setattr(branch, "_reconnect", refuse)
-    monkeypatch.setattr(branch, "_pause", lambda seconds: None)
-    with pytest.raises(BranchUnknown, match="may or may not"):
-        branch.commit_one_phase()
+def test_a_statement_that_fails_just_before_prepare_is_a_no(postgres: Postgres) -> None:
+    """PREPARE alone would roll back and report success."""
+    connection = PsycopgConnection((branch := postgres.written()).connection)
+    execute = connection.execute
+
+    def failing_first(text: str) -> Any:
+        if "PREPARE" in text:
+            with pytest.raises(psycopg.errors.DivisionByZero):
+                branch.connection.execute("SELECT 1 / 0")
+        return execute(text)
+
+    branch._connection.execute = failing_first
+    with pytest.raises(BranchFailed, match="refused to prepare"):
+        branch.prepare()
 
 
 @pytest.mark.parametrize("times", [1, 2])
@@ -294,7 +293,7 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     """The first Ctrl-C cancels the statement and waits for its end. A second one closes the connection."""
-    wait, left = statements._wait, [times]
+    wait, left = psycopg_internals._wait, [times]
 
     def interrupted(*arguments: Any) -> None:
         if left[0]:
@@ -307,9 +306,9 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
 
     branch = postgres.begin()
     state, session = "SELECT state FROM pg_stat_activity WHERE pid = %s", branch.connection.info.backend_pid
-    monkeypatch.setattr(statements, "_wait", interrupted)
+    monkeypatch.setattr(psycopg_internals, "_wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        run(statements.exchange_gen(branch.connection, "SELECT pg_sleep(600)"))
+        run(PsycopgConnection(branch.connection).execute("SELECT pg_sleep(600)"))
     status = branch.connection.info.transaction_status
     assert status is (TransactionStatus.INERROR if times == 1 else TransactionStatus.UNKNOWN)
     assert branch.connection.closed == (times == 2)
@@ -321,17 +320,17 @@ def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server hangs, and the watchdog ends the wait. A commit would retry after the driver's error, and return."""
-    branch, wait = postgres.begin(), statements._wait
+    branch, wait = postgres.begin(), psycopg_internals._wait
 
     def interrupted(file: int, *_: object) -> None:
-        monkeypatch.setattr(statements, "_wait", wait)
+        monkeypatch.setattr(psycopg_internals, "_wait", wait)
         with system.duplicate_socket(file) as duplicate:
             duplicate.shutdown(socket.SHUT_RDWR)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(statements, "_wait", interrupted)
+    monkeypatch.setattr(psycopg_internals, "_wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        run(statements.exchange_gen(branch.connection, "SELECT pg_sleep(600)"))
+        run(PsycopgConnection(branch.connection).execute("SELECT pg_sleep(600)"))
     assert branch.connection.closed
     branch.rollback()
 
@@ -362,7 +361,7 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     branch = postgres.begin()
     kept = branch.connection
     branch.rollback()
-    monkeypatch.setattr(statements, "begin_gen", interrupted)
+    monkeypatch.setattr(PsycopgConnection, "begin", interrupted)
     interrupt: BaseException = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
         postgres.begin()
@@ -376,7 +375,7 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     async def work() -> None:
         branch = await postgres.abegin()
         await branch.arollback()
-        monkeypatch.setattr(statements, "begin_gen", interrupted)
+        monkeypatch.setattr(PsycopgConnection, "begin", interrupted)
         with pytest.raises(asyncio.CancelledError):
             await postgres.abegin()
         assert branch.connection.closed
@@ -423,23 +422,23 @@ def test_two_processes_finish_the_same_branch_at_once(postgres: Postgres) -> Non
     assert len(postgres.rows()) == 5
 
 
-# -- checks at registration
+# -- checks at the first use
 
 
 @pytest.mark.usefixtures("postgresql_server")  # skips if there is none
-def test_a_server_that_cannot_prepare_is_refused_at_registration() -> None:
+def test_a_server_that_cannot_prepare_is_refused() -> None:
     """This is PostgreSQL's default. The message names the setting."""
     with PostgreSQLServer(max_prepared_transactions=0) as server:
-        resource = PostgreSQL("orders", server.dsn())
+        resource = opened(PostgreSQL("orders", server.dsn()))
         with pytest.raises(ConfigError, match="max_prepared_transactions = 0"):
-            resource.open(CLUSTER)
+            resource.begin(*names(resource))
         server.kill()
         server._settings["max_prepared_transactions"] = 5
         server.start()
         with pytest.raises(ConfigError, match="fsync = off"):
-            resource.open(CLUSTER)
-        throw_away = PostgreSQL("orders", server.dsn(), is_durable=False)
-        throw_away.open(CLUSTER)
+            resource.begin(*names(resource))
+        throw_away = opened(PostgreSQL("orders", server.dsn(), is_durable=False))
+        assert throw_away.prepared() == []
         throw_away.close()
 
 
@@ -483,7 +482,7 @@ def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: py
 
     assert prepared() == [1, 1]
     # A pooler answers for the server, with another number.
-    monkeypatch.setattr(psycopg.ConnectionInfo, "backend_pid", property(lambda self: 1))
+    monkeypatch.setattr(PsycopgConnection, "backend_pid", property(lambda self: 1))
     assert prepared() == [0, 0]
     assert prepared(prepare_threshold=3) == [1, 1]
 
@@ -541,7 +540,7 @@ def test_a_task_is_cancelled_while_it_prepares(postgres: Postgres) -> None:
         branch = await postgres.abegin()
         await branch.connection.execute("INSERT INTO item VALUES ('a')")
         task = asyncio.create_task(branch.aprepare())
-        while branch._state == "active":
+        while branch.phase is Phase.ACTIVE:
             await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -260,16 +260,16 @@ def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path) -> None
 def test_settings_that_may_lose_a_commit_are_refused(
     tmp_path: Path, configure: Callable[[sqlite3.Connection], object], message: str
 ) -> None:
-    """At registration, with the right setting in the message."""
+    """At the first use, with the right setting in the message."""
     with pytest.raises(ConfigError, match=message):
-        SQLite("ledger", tmp_path / "ledger.db", configure=configure).open(CLUSTER)
+        _begin(SQLite("ledger", tmp_path / "ledger.db", configure=configure))
 
 
 @pytest.mark.parametrize("path", [":memory:", "", "file:x?mode=memory&cache=shared"])
 def test_databases_in_memory_are_refused(path: str) -> None:
     """A commit would be lost with the process."""
     with pytest.raises(ConfigError, match="in memory"):
-        SQLite("ledger", path).open(CLUSTER)
+        _begin(SQLite("ledger", path))
 
 
 def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path) -> None:
@@ -302,4 +302,4 @@ def test_a_refused_statement_says_why(ledger: SQLite, statement: str) -> None:
 def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
     path = tmp_path / "no such folder" / "ledger.db"
     with pytest.raises(sqlite3.OperationalError, match=f"^'ledger' at {path}: unable to open database file$"):
-        SQLite("ledger", path).open(CLUSTER)
+        _begin(SQLite("ledger", path))

@@ -29,9 +29,9 @@ import coordlib
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import ConfigError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.txn.commit import Unfinished
-from coordlib.txn.resources import statements
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL, PostgreSQLBranch
+from coordlib.txn.resources.psycopg_internals import PsycopgConnection
 from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.txn.resources.sqlite import SQLite
 from tests.interruption import Signal
@@ -92,13 +92,14 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
 ) -> None:
     """A branch costs four messages, or three if it only reads."""
     steps: list[str] = []
-    exchange_gen, caller = statements.exchange_gen, threading.current_thread()
+    execute, caller = PsycopgConnection.execute, threading.current_thread()
 
     def noted(connection: Any, sql: str) -> Any:
-        if threading.current_thread() is not caller:
-            return (yield from exchange_gen(connection, sql))
-        steps.append(sql.split()[0])
-        answer = yield from exchange_gen(connection, sql)
+        # A new connection is first asked for the server's settings.
+        if threading.current_thread() is not caller or "fsync" in sql:
+            return (yield from execute(connection, sql))
+        steps.append(sql.removeprefix("SELECT; ").split()[0])
+        answer = yield from execute(connection, sql)
         steps.append("answer")
         return answer
 
@@ -108,7 +109,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         else postgres.register(cluster, postgres.make(name))
         for name in "ab"
     ]
-    monkeypatch.setattr(statements, "exchange_gen", noted)
+    monkeypatch.setattr(PsycopgConnection, "execute", noted)
     with cluster.transaction(timeout=60) as tx:
         for resource in resources:
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
@@ -127,11 +128,11 @@ def test_the_background_does_not_share_a_connection_with_the_application(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After an interrupt it is closed. A late rollback would undo the next transaction on it, whose COMMIT succeeds."""
-    commit_gen, caller = statements.commit_gen, threading.current_thread()
+    commit, caller = PsycopgConnection.commit, threading.current_thread()
     may_roll_back, rollback = threading.Event(), PostgreSQLBranch.rollback
 
-    def interrupted(connection: Any, *, is_two_phase: bool) -> Any:
-        yield from commit_gen(connection, is_two_phase=is_two_phase)
+    def interrupted(connection: Any) -> Any:
+        yield from commit(connection)
         raise KeyboardInterrupt
 
     def late(branch: PostgreSQLBranch) -> None:
@@ -143,7 +144,7 @@ def test_the_background_does_not_share_a_connection_with_the_application(
         own = stack.enter_context(contextlib.closing(postgres.connect()))
         stack.callback(cluster.close)
         stack.callback(may_roll_back.set)
-        monkeypatch.setattr(statements, "commit_gen", interrupted)
+        monkeypatch.setattr(PsycopgConnection, "commit", interrupted)
         monkeypatch.setattr(PostgreSQLBranch, "rollback", late)
         with pytest.raises(KeyboardInterrupt), cluster.transaction(timeout=60) as tx:
             tx.enlist(orders, using=own).execute("INSERT INTO item VALUES ('a')")
@@ -564,7 +565,7 @@ def test_passwords_are_in_no_error_and_no_log(
         ) as caught:
             resource = make()
             assert secret not in repr(resource)
-            cluster.resource(resource)
+            cluster.resource(resource).prepared()
         error: BaseException | None = caught.value
         while error is not None:
             assert secret not in str(error) + repr(error)

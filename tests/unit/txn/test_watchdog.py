@@ -5,8 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sqlite3
+import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -17,10 +21,12 @@ from coordlib.txn.branches import BranchFailed, Vote
 from coordlib.txn.resources import watchdog as module
 from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.txn.resources.postgresql import PostgreSQL
+from coordlib.txn.resources.sqlite import SQLite
 from coordlib.txn.resources.watchdog import Watchdog
 from tests.forking import in_child
+from tests.programs import until
 from tests.unit.txn.conftest import Clock, stopped
-from tests.unit.txn.databases import CLUSTER, Postgres, when_free
+from tests.unit.txn.databases import Postgres, names, opened, when_free
 
 
 @pytest.fixture
@@ -37,7 +43,7 @@ def test_a_socket_is_shut_down_at_its_timeout(pair: tuple[socket.socket, socket.
     watchdog.watch(ours.fileno(), 0)
     assert ours.recv(1) == b""
     assert theirs.recv(1) == b""
-    assert watchdog._watched == {}
+    until(lambda: not watchdog._watched)
 
 
 def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.socket]) -> None:
@@ -48,10 +54,11 @@ def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.so
     watchdog.unwatch(number)
     watchdog.unwatch(number)
     assert watchdog._watched == {}
-    module._shut_down(module._Watched(ours.fileno(), os.fstat(ours.fileno()).st_ino + 1, 0))
-    with open(os.devnull) as file:
-        module._shut_down(module._Watched(file.fileno(), os.fstat(file.fileno()).st_ino, 0))
-        assert file.read() == ""
+    with socket.socket() as reused, open(os.devnull) as file:
+        watched = module._Socket(reused.fileno())
+        for other in (ours, file):
+            os.dup2(other.fileno(), reused.fileno())
+            assert watched.expire() is None
     theirs.send(b"x")
     assert ours.recv(1) == b"x"
 
@@ -125,11 +132,49 @@ def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any) -> None:
         orders = PostgreSQL("orders", f"host={tmp_path} dbname=shop user=me", connect_timeout=1)
         stock = MariaDB("stock", unix_socket=listening.getsockname(), user="me", connect_timeout=1)
         with ThreadPoolExecutor(2) as pool:
-            openings = [pool.submit(resource.open, CLUSTER) for resource in (orders, stock)]
+            openings = [pool.submit(resource.prepared) for resource in (opened(orders), opened(stock))]
         assert isinstance(openings[0].exception(), psycopg.OperationalError)
         assert isinstance(openings[1].exception(), pymysql.OperationalError)
     assert PostgreSQL("orders", "dbname=shop")._parameters == {"connect_timeout": 5}
     assert PostgreSQL("orders", "dbname=shop connect_timeout=9")._parameters == {}
+
+
+@pytest.mark.parametrize("kind", [PostgreSQL, MariaDB])
+def test_a_function_that_connects_too_late_is_given_up_and_its_connection_closed(kind: Any) -> None:
+    may_connect, is_closed = threading.Event(), threading.Event()
+
+    class Late(kind):  # type: ignore[misc]
+        def _close(self, connection: object) -> None:
+            is_closed.set()
+
+    resource = Late("db", connect=may_connect.wait, connect_timeout=0.01)
+    with pytest.raises((psycopg.OperationalError, pymysql.OperationalError), match="timed out"):
+        resource.begin(*names(resource))
+    may_connect.set()
+    is_closed.wait()
+
+
+def test_after_the_timeout_no_further_idle_connection_is_tried(postgres: Postgres, clock: Clock) -> None:
+    """Each one would add to the wait for a server that hangs."""
+    branches = [postgres.begin() for _ in range(3)]
+    newest = postgres.session_of(branches[-1].connection)
+    for branch in branches:
+        branch.rollback()
+    with stopped(newest, clock), ThreadPoolExecutor(1) as pool:
+        beginning = pool.submit(postgres.resource.begin, *names(postgres.resource, 0))
+        while not wait([beginning], 0.05).done:
+            clock.now += 1
+    assert isinstance(beginning.exception(), psycopg.OperationalError)
+
+
+def test_sqlite_statements_are_interrupted_after_the_timeout(tmp_path: Path) -> None:
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
+    with closing(SQLite("notes", tmp_path / "db")) as notes:
+        branch = notes.begin(*names(notes, 0))
+        for _ in range(2):
+            with pytest.raises(sqlite3.OperationalError, match="interrupted"):
+                branch.session.execute(endless)
+        branch.rollback()
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")

@@ -1,0 +1,192 @@
+"""
+Everything that depends on the internals of psycopg 3.
+
+The adapter's own statements bypass the driver's cursors, which are slower and would begin a transaction of their own. That
+also lets one thread send a statement to several servers before it waits for the first answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+import psycopg
+from psycopg import generators
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, PGconn
+from psycopg.pq.abc import PGresult
+
+from coordlib import system
+from coordlib.txn.resources.common import HAS_ENDED, Flow, Rows
+
+__all__ = ["PsycopgConnection"]
+
+_CANCEL_S: Final = 5.0
+_SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
+_GUARD: Final = psycopg.Xid.from_string("coordlib")
+
+# The connection string is malformed, so nothing is opened.
+_CLOSED: Final = PGconn.connect_start(b"?")
+_CLOSED.finish()
+
+
+class PsycopgConnection:
+    """
+    A blocking or asynchronous psycopg connection, as a `postgresql.DriverConnection`.
+
+    Args:
+        is_guarded: Make the driver refuse `commit()` and `rollback()` during a branch, as it does after `tpc_begin()`.
+    """
+
+    def __init__(
+        self, driver: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], *, is_guarded: bool = True
+    ) -> None:
+        self.driver = driver
+        self.is_blocking = isinstance(driver, psycopg.Connection)
+        self._is_guarded = is_guarded
+
+    @property
+    def status(self) -> int:
+        return self.driver.pgconn.transaction_status
+
+    @property
+    def is_autocommit(self) -> bool:
+        return self.driver.autocommit
+
+    @property
+    def is_deferrable(self) -> bool:
+        return bool(self.driver.deferrable)
+
+    @property
+    def reads_from_snapshot(self) -> bool:
+        return self.driver.isolation_level in _SNAPSHOT_LEVELS
+
+    @property
+    def backend_pid(self) -> int:
+        return self.driver.pgconn.backend_pid
+
+    def fileno(self) -> int:
+        return self.driver.fileno()
+
+    def close(self) -> None:
+        self.driver.pgconn.finish()
+
+    def disable_prepared_statements(self) -> None:
+        self.driver.prepare_threshold = None
+
+    def begin(self, settings: str) -> Flow[None]:
+        driver = self.driver
+        if self._is_guarded:
+            driver._tpc = _GUARD, False
+        yield from self.execute(f"{driver._get_tx_start_command().decode()}; {settings}")
+
+    def prepare(self, sql: str) -> Flow[None]:
+        self.driver._tpc = None
+        yield from self.execute(sql)
+
+    def commit(self) -> Flow[None]:
+        if self.driver._num_transactions:
+            raise psycopg.ProgrammingError("a `with connection.transaction()` block has not ended")
+        self.driver._tpc = None
+        yield from self.execute("COMMIT")
+
+    def rollback(self) -> Flow[None]:
+        self.driver._tpc = None
+        # The driver's own method also empties its cache of prepared statements.
+        yield self.driver.rollback()
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        """
+        On a blocking connection, this yields between sending and waiting. If it is not resumed, the connection stays ACTIVE
+        and must be closed.
+        """
+        driver = self.driver
+        if isinstance(driver, psycopg.Connection):
+            with driver.lock:
+                driver.pgconn.send_query(sql.encode())
+            yield None
+            results = _receive(driver)
+        else:
+            results = yield _exchange(driver, sql)
+        for result in results:
+            if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+                raise error_from_result(result, encoding=driver.info.encoding)
+        last = results[-1]
+        return [
+            [(last.get_value(row, column) or b"").decode(errors="replace") for column in range(last.nfields)]
+            for row in range(last.ntuples)
+        ]
+
+    def reclaim(self) -> PsycopgConnection:
+        """Move the session to a new connection object, because the application may have kept the old one or its cursors."""
+        lent = self.driver
+        driver = type(lent)(lent.pgconn)
+        vars(driver).update(vars(lent))
+        if isinstance(driver, psycopg.AsyncConnection):
+            driver.lock = asyncio.Lock()  # the next transaction may run in another event loop
+        # Every cursor sends its statements through `wait`.
+        vars(lent).update(pgconn=_CLOSED, cursor=_refuse, wait=_refuse)
+        return PsycopgConnection(driver)
+
+
+def _refuse(*arguments: object, **options: object) -> NoReturn:
+    raise psycopg.ProgrammingError(HAS_ENDED)
+
+
+async def _exchange(connection: psycopg.AsyncConnection[Any], sql: str) -> list[PGresult]:
+    """If the task is cancelled, the driver cancels the statements on the server, as it does for a cursor."""
+    async with connection.lock:
+        connection.pgconn.send_query(sql.encode())
+        results: list[PGresult] = await connection.wait(generators.execute(connection.pgconn))
+    return results
+
+
+def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
+    """
+    Wait for the results of the statements that were sent.
+
+    The first interrupt cancels the statements on the server. A second one closes the connection, and so does a server
+    that ignores the cancel request for `_CANCEL_S`.
+    """
+    pgconn = connection.pgconn
+    interrupt: BaseException | None = None
+    results: list[PGresult] = []
+    with connection.lock:
+        try:
+            while pgconn.flush():
+                _wait(pgconn.socket, system.POLLIN | system.POLLOUT, None)
+                pgconn.consume_input()
+            while True:
+                while pgconn.is_busy():
+                    try:
+                        _wait(pgconn.socket, system.POLLIN, None if interrupt is None else _CANCEL_S)
+                    except BaseException as error:
+                        if interrupt is not None:
+                            raise interrupt from error
+                        interrupt = error
+                        with suppress(psycopg.Error):
+                            connection.cancel_safe(timeout=_CANCEL_S)
+                        continue
+                    pgconn.consume_input()
+                result = pgconn.get_result()
+                if result is None:
+                    break
+                results.append(result)
+        except psycopg.Error:  # libpq knows that the connection is lost
+            if interrupt is None:
+                raise
+        except BaseException:
+            pgconn.finish()  # the answer would be left unread
+            raise
+    if interrupt is not None:
+        raise interrupt
+    return results
+
+
+def _wait(file: int, events: int, timeout_s: float | None) -> None:
+    """Wait until the socket is ready for these events, or broken. Raises TimeoutError."""
+    poller = system.open_poll()
+    poller.register(file, events)
+    if not poller.poll(None if timeout_s is None else timeout_s * 1000):
+        raise TimeoutError("the server does not answer")

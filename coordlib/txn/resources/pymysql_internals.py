@@ -1,0 +1,71 @@
+"""Everything that depends on the internals of PyMySQL."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import pymysql
+from pymysql.constants import CR
+
+from coordlib.txn.resources.common import CONNECT_S, HAS_ENDED
+
+__all__ = ["Connection", "connect", "disconnect", "fileno", "intercept", "reclaim", "stop_intercepting"]
+
+if TYPE_CHECKING:
+    Connection = pymysql.connections.Connection[Any]  # it is generic only in its stubs
+else:
+    Connection = pymysql.connections.Connection
+
+
+def connect(**parameters: Any) -> Connection:
+    """Like `pymysql.connect`, but `connect_timeout` is 5 s by default and also covers the wait for the server's greeting."""
+    timeout_s = parameters.get("connect_timeout", CONNECT_S)
+    connection = pymysql.connect(**{"connect_timeout": timeout_s, "read_timeout": timeout_s, **parameters})
+    if "read_timeout" not in parameters:
+        vars(connection)["_read_timeout"] = None  # it must not limit statements
+    return connection
+
+
+def fileno(connection: Connection) -> int:
+    """Return the file descriptor of the connection's socket. Raise `pymysql.OperationalError` if it is closed."""
+    if not connection.open:
+        raise pymysql.OperationalError(CR.CR_SERVER_GONE_ERROR, "the connection is closed")
+    descriptor: int = vars(connection)["_sock"].fileno()
+    return descriptor
+
+
+def disconnect(connection: Connection) -> None:
+    """Close the socket without sending anything. Unlike after `close()`, the application's own `close()` will not raise."""
+    connection._force_close()  # type: ignore[attr-defined]
+
+
+def intercept(
+    connection: Connection, query: Callable[[str | bytes, bool], int], next_result: Callable[[bool], int]
+) -> None:
+    """Replace the two methods through which cursors run statements, and prevent the connection from reconnecting."""
+    vars(connection).update(query=query, next_result=next_result, connect=_refuse_to_reconnect)
+
+
+def stop_intercepting(connection: Connection) -> None:
+    for name in ("query", "next_result", "connect"):
+        vars(connection).pop(name, None)
+
+
+def reclaim(lent: Connection) -> Connection:
+    """Move the socket to a new connection object, because the application may have kept the old one or its cursors."""
+    connection = copy.copy(lent)
+    vars(lent).update(_sock=None, _rfile=None, query=_refuse)
+    return connection
+
+
+def _refuse(sql: str | bytes, unbuffered: bool = False) -> NoReturn:
+    raise pymysql.ProgrammingError(HAS_ENDED)
+
+
+def _refuse_to_reconnect(sock: object = None) -> NoReturn:
+    """`ping(reconnect=True)` calls this. On a new connection, each statement would commit immediately."""
+    raise pymysql.OperationalError(
+        CR.CR_SERVER_GONE_ERROR, "the connection was lost along with its transaction, so it cannot reconnect"
+    )
