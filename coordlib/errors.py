@@ -113,6 +113,11 @@ class CoordError(Exception):
             return details[name]
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
+    def extend_message(self, sentence: str) -> None:
+        """Append a sentence to the message, for a fact that becomes known while the error propagates."""
+        self.message = f"{self.message}. {sentence}"
+        self.args = (self.message,)
+
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuild, (type(self), self.message, self.details)
 
@@ -203,7 +208,11 @@ class Overloaded(DefiniteError):
 
 
 class QuotaExceeded(DefiniteError):
-    """The request would exceed a replicated limit, or fill a disk: see `limit`. Deletes and releases still work."""
+    """
+    The cluster has no room for the request: it would exceed the shared limit that `limit` names, or fill a disk.
+
+    Deletes and releases still work. An argument that is too large on its own raises `UsageError` instead.
+    """
 
     code = "quota"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
-from coordlib.errors import QuotaExceeded
+from coordlib.errors import QuotaExceeded, UsageError
 
-__all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "warnings_of"]
+__all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "too_large", "warnings_of"]
 
 Quotas: TypeAlias = dict[str, tuple[int, int]]
 """The name of a limit -> how much of it is used, and its value."""
@@ -41,6 +41,16 @@ def exceeded(limit: str, maximum: int, wanted: int) -> QuotaExceeded:
     remedy = f". To go on, {REMEDIES[limit]}" if limit in REMEDIES else ""
     return QuotaExceeded(
         f"{limit} is {maximum}, this needs {wanted}; deletes and releases still work{remedy}",
+        limit=limit,
+        maximum=maximum,
+        wanted=wanted,
+    )
+
+
+def too_large(what: str, limit: str, maximum: int, wanted: int) -> UsageError:
+    """Return the error for an argument that exceeds a limit on its own, so that no retry can succeed."""
+    return UsageError(
+        f"{what} is too large: {limit} is {maximum}, and it needs at least {wanted}. Nothing was changed",
         limit=limit,
         maximum=maximum,
         wanted=wanted,

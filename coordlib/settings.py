@@ -263,7 +263,8 @@ def _require(values: Mapping[str, object], names: Iterable[str]) -> None:
 
 def _read_environment(environment: Mapping[str, str], names: Container[str]) -> dict[str, Any]:
     """Read these settings. An empty variable counts as not set."""
-    known = ["http_token", *SETTINGS]  # `Cluster.asgi` reads the token
+    # `Cluster.asgi` reads the first of these, and `coordlib locks run` sets the second.
+    known = ["http_token", "lock_token", *SETTINGS]
     found = {}
     for variable, text in environment.items():
         if variable.startswith("COORDLIB_") and text != "" and not _is_service_link(variable, text):

@@ -10,6 +10,7 @@ import errno
 import functools
 import os
 import select
+import signal
 import socket
 import struct
 import sys
@@ -41,6 +42,7 @@ __all__ = [
     "boot_id",
     "check_member_is_supported",
     "duplicate_socket",
+    "dying_with_this_process",
     "file_system_of",
     "identify_process",
     "identify_socket",
@@ -55,6 +57,7 @@ __all__ = [
     "raise_limit",
     "read_byte_count",
     "short_socket_path",
+    "stop_and_user_signals",
     "sync",
     "sync_data",
     "sync_directory",
@@ -471,6 +474,7 @@ class Waker:
 
 # -- processes ---------------------------------------------------------------------------------------------
 
+_PR_SET_PDEATHSIG: Final = 1
 _START_TIME_FIELD: Final = 19  # of /proc/PID/stat, counted from the field after the command
 
 
@@ -572,6 +576,34 @@ class ProcessWatcher:
     def close(self) -> None:
         while self._by_descriptor:
             os.close(self._by_descriptor.popitem()[0])
+
+
+def stop_and_user_signals() -> list[int]:
+    """Return the signals that a wrapper passes on to its command. Raise `ConfigError` on a system that lacks them."""
+    if sys.platform == "win32":
+        raise ConfigError("running a command under a lock needs the signals of Linux or macOS")
+    return [signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2]
+
+
+def dying_with_this_process() -> Callable[[], None] | None:
+    """
+    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits, or None if the system cannot.
+
+    Source: PR_SET_PDEATHSIG in prctl(2). It does not apply to the child's own children, or to a set-user-ID program.
+    """
+    if sys.platform != "linux":
+        return None
+    import ctypes
+
+    # Look the function up now, because the child of a threaded process must not take the dynamic loader's lock.
+    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
+
+    def die_with_parent() -> None:
+        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() != parent:  # it died before the call
+            os._exit(1)
+
+    return die_with_parent
 
 
 def is_gone(pid: int) -> bool:

@@ -18,6 +18,7 @@ from coordlib.api.locks.grants import Grant, GrantState
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock
+from coordlib.api.locks.locked import AsyncTryLock, TryLock
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
@@ -27,6 +28,7 @@ from coordlib.api.maps.watches import AsyncWatch, Change, Watch
 from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch
 from coordlib.api.recipes.elections import AsyncElection, Election, Leader
 from coordlib.api.recipes.groups import AsyncGroup, Group, Roster
+from coordlib.api.recipes.leases import AsyncLease, Lease, LeaseGrant
 from coordlib.api.recipes.prefixes import AsyncObserver, Observer
 from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates
 from coordlib.api.streams.stream import Appended, AsyncStream, Event, Stream
@@ -50,6 +52,7 @@ __all__ = [
     "AsyncGroup",
     "AsyncIds",
     "AsyncLatch",
+    "AsyncLease",
     "AsyncLock",
     "AsyncMap",
     "AsyncMembers",
@@ -64,6 +67,7 @@ __all__ = [
     "AsyncStream",
     "AsyncSubscription",
     "AsyncTransaction",
+    "AsyncTryLock",
     "AsyncWatch",
     "Barrier",
     "Batch",
@@ -84,6 +88,8 @@ __all__ = [
     "KeyRange",
     "Latch",
     "Leader",
+    "Lease",
+    "LeaseGrant",
     "Lock",
     "LockInfo",
     "Map",
@@ -105,6 +111,7 @@ __all__ = [
     "Token",
     "Transaction",
     "TransactionOptions",
+    "TryLock",
     "Version",
     "VersionedValue",
     "Watch",

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+import coordlib
 from tests.cli.conftest import Members, solo
+from tests.programs import until
 from tests.unit.txn.conftest import postgresql_server
 
 __all__ = ["postgresql_server", "solo"]  # fixtures
@@ -165,3 +167,36 @@ def test_one_command_starts_the_shop_and_a_signal_ends_it() -> None:
 def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str) -> None:
     text = "".join(path.read_text() for path in (EXAMPLES / "shop").glob(files))
     assert 0 < len(re.findall(r"(?im)^.*(?:coordlib|cluster).*$", text)) <= 10
+
+
+@pytest.mark.slow
+def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
+    """The processes that request it exit before a worker starts, which would have released a lock."""
+    (tmp_path / "queue").mkdir()
+    folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path / "queue"))
+    (tmp_path / "queue_settings.py").write_text(
+        f"broker_url = 'filesystem://localhost'\nbroker_transport_options = {folders}\n"
+    )
+    paths = os.pathsep.join(map(str, (EXAMPLES, tmp_path)))
+    local = {"COORDLIB_LOCAL_DIR": str(tmp_path / "cluster")}
+    values = {**local, "CELERY_CONFIG_MODULE": "queue_settings", "PYTHONPATH": paths}
+
+    def request(*indexes: str) -> list[str]:
+        command = [sys.executable, str(EXAMPLES / "celery_once.py"), *indexes]
+        return subprocess.check_output(command, env=environment(**values), text=True).splitlines()
+
+    assert request("books", "books") == ["books was queued", "books is already queued"]
+    assert request("books", "films") == ["books is already queued", "films was queued"]
+    command = [sys.executable, "-m", "celery", "--app=celery_once", "worker", "-c2", "--without-mingle"]
+    with (
+        coordlib.Cluster.from_env(local) as cluster,
+        subprocess.Popen(command, env=environment(**values)) as worker,
+    ):
+        try:
+            until(
+                lambda: not any(cluster.lease(f"rebuild-{name}").remaining() for name in ("books", "films"))
+            )
+            assert request("books") == ["books was queued"]
+            until(lambda: cluster.map("rebuilds").snapshot() == {"books": 2, "films": 1})
+        finally:
+            worker.terminate()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordlib.cli.app import _parser
+from coordlib.cli.app import _parse, _parser
 
 ROOT = Path(__file__).parents[1]
 PAGES = {
@@ -37,14 +37,13 @@ def test_every_file_that_a_page_names_exists() -> None:
 
 
 def test_every_command_in_a_block_is_accepted() -> None:
-    parser = _parser()
     for text in PAGES.values():
         for block in re.findall(r"^```(?:sh|console)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
             for arguments in re.findall(
                 r"(?:^[$ ]*|\$\(|python -m )coordlib ([^\n|>)]*)", block, re.MULTILINE
             ):
                 if "--help" not in arguments:
-                    parser.parse_args(shlex.split(arguments, comments=True))
+                    _parse(shlex.split(arguments, comments=True))
 
 
 def test_every_command_in_a_sentence_exists_with_its_options(capsys: pytest.CaptureFixture[str]) -> None:

@@ -43,7 +43,7 @@ _GROUPS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code. Errors are printed as one message, without a traceback."""
-    arguments = _parser().parse_args(argv)
+    arguments = _parse(list(sys.argv[1:] if argv is None else argv))
     if arguments.command != "serve":
         # These commands print all problems themselves.
         logging.getLogger("coordlib").addHandler(logging.NullHandler())
@@ -62,6 +62,21 @@ def main(argv: Sequence[str] | None = None) -> int:
         # The reader of our output (`| head`) has ended. Python must not write to it at exit either.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_ERROR
+
+
+def _parse(argv: list[str]) -> argparse.Namespace:
+    """Parse the arguments, with two rules for `coordlib locks` that argparse cannot express."""
+    parser = _parser()
+    match argv:
+        case ["locks", "run", *rest] if "--" in rest:
+            # Pass the command on unchanged. Some versions of argparse would remove a second "--" from it.
+            end = argv.index("--")
+            return parser.parse_args(argv[:end], argparse.Namespace(argv=argv[end + 1 :]))
+        case ["locks"]:
+            argv.append("list")
+        case ["locks", option, *_] if option.startswith("-") and option not in ("-h", "--help"):
+            argv.insert(1, "list")
+    return parser.parse_args(argv)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -110,23 +125,9 @@ def _parser() -> argparse.ArgumentParser:
         "--json", action="store_true", help="print the members' complete status as a JSON object"
     )
 
-    locks = command(
-        "locks", "list the locks with their holders and waiters, or break one", epilog=_ENVIRONMENT
+    _locks_arguments(
+        command("locks", "list, show or break locks, or run a command while holding one", epilog=_ENVIRONMENT)
     )
-    locks.add_argument(
-        "action",
-        nargs="?",
-        choices=["list", "show", "break"],
-        default="list",
-        help="show: all holders and waiters of a lock. break: take a lock from its holders, and wait until they confirm",
-    )
-    locks.add_argument("lock", nargs="?", metavar="NAME", help="the lock to show or break")
-    locks.add_argument(
-        "--force", action="store_true", help="break at once, although a holder may still rely on the lock"
-    )
-    _attach_arguments(locks)
-    locks.add_argument("--json", action="store_true", help="print a JSON list")
-
     _members_arguments(command("members", "list, add, remove, replace or promote members"))
 
     ids = command("ids", "read or mint ids, or skip ids after a restore from a backup")
@@ -172,6 +173,52 @@ def _actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.Argument
         return sub
 
     return action
+
+
+def _locks_arguments(parser: argparse.ArgumentParser) -> None:
+    action = _actions(parser)
+    listing = action("list", "list the locks with their holders and waiters; this is the default")
+    listing.set_defaults(lock=None)
+    show = action("show", "show all holders and waiters of a lock")
+    break_ = action("break", "take a lock from its holders, and wait until they confirm")
+    break_.add_argument(
+        "--force", action="store_true", help="break it immediately, although a holder may still rely on it"
+    )
+    for sub in (listing, show, break_):
+        sub.add_argument("--json", action="store_true", help="print JSON")
+
+    run = action(
+        "run", "run a command while holding a lock, and stop the command if the lock is lost", attaches=False
+    )
+    run.set_defaults(module="coordlib.cli.run")
+    run.usage = "coordlib locks run [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
+    run.epilog = (
+        "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the command, or 0 if it "
+        "was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any other error of coordlib, and 126 or 127 "
+        f"if the command could not be started. {_ENVIRONMENT}"
+    )
+    for sub in (show, break_, run):
+        sub.add_argument("lock", metavar="NAME", help="the name of the lock")
+    run.add_argument(
+        "--timeout",
+        dest="wait",
+        metavar="SECONDS",
+        type=float,
+        help="how long to wait for the lock; default: no limit",
+    )
+    run.add_argument(
+        "--skip",
+        action="store_true",
+        help="if the lock is busy (after --timeout, if given), exit quietly with status 0",
+    )
+    run.add_argument(
+        "--kill-after",
+        metavar="SECONDS",
+        type=float,
+        default=5.0,
+        help="the time between SIGTERM and SIGKILL when the lock is lost; default: 5",
+    )
+    _setting_arguments(run, "endpoints", "cluster", "secret_file", "request_timeout", "session_ttl")
 
 
 def _members_arguments(parser: argparse.ArgumentParser) -> None:

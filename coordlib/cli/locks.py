@@ -10,7 +10,6 @@ from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.cli.client import Client, format_table
-from coordlib.errors import UsageError
 from coordlib.machine.locks import Locks
 
 __all__ = ["run"]
@@ -18,10 +17,6 @@ __all__ = ["run"]
 
 def run(arguments: argparse.Namespace) -> int:
     action, name = arguments.action, arguments.lock
-    if (action == "list") != (name is None) or (arguments.force and action != "break"):
-        raise UsageError(
-            "use `coordlib locks`, `coordlib locks show NAME` or `coordlib locks break NAME [--force]`"
-        )
     with Client(arguments) as client:
         if action == "break":
             was_held = _lock(client, name).break_(force=arguments.force)
@@ -55,8 +50,9 @@ def _list(client: Client) -> list[dict[str, object]]:
         {
             "lock": name.decode("utf-8", "backslashreplace"),
             "holder": owner,
+            "state": state,
             "token": token,
             "waiters": waiters,
         }
-        for name, _session, owner, token, _since_ms, waiters in rows
+        for name, _session, owner, token, _since_ms, state, waiters in rows
     ]

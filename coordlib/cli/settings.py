@@ -35,8 +35,10 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
         ConfigError: A setting is missing, unknown or wrong.
         StartError: The log is in etcd, and no member runs.
     """
-    seconds = milliseconds(arguments.timeout, "--timeout", low=100, high=600_000) / 1000
-    given = _options(arguments) | {"start_timeout": seconds, "request_timeout": seconds}
+    given = _options(arguments)
+    if "timeout" in arguments:
+        seconds = milliseconds(arguments.timeout, "--timeout", low=100, high=600_000) / 1000
+        given |= {"start_timeout": seconds, "request_timeout": seconds}
     values = load_client(given, arguments.config)
     if values.get("log") and "endpoints" not in values:
         with stored_cluster(values["log"], values["cluster"], values.get("secret")) as stored:

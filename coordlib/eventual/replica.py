@@ -412,15 +412,18 @@ class Replica:
                 if number == seen or self._is_over(contents, key, state, number):
                     self._store(contents, key, contents.strategy.drop(state), number)
 
+    def remaining_ms(self, contents: Contents, state: bytes) -> int | None:
+        """Return the time until a value expires, or None if it has no time to live."""
+        now_ms = self.clock.now_ms()
+        end_ms = _expiry_ms(contents.strategy, state, now_ms)
+        return None if end_ms is None else max(0, end_ms - now_ms)
+
     def _is_over(self, contents: Contents, key: bytes, state: bytes, number: int) -> bool:
         """Whether the time to live of this value is over. Otherwise a timer is set, if it has one."""
-        strategy = contents.strategy
-        ttl_ms = strategy.ttl_ms(state) if state and strategy.is_live(state) else 0
-        if not ttl_ms:
-            return False
         now_ms = self.clock.now_ms()
-        # A stamp in the future comes from a wrong clock.
-        end_ms = min(milliseconds_of(strategy.time(state)), now_ms) + ttl_ms
+        end_ms = _expiry_ms(contents.strategy, state, now_ms)
+        if end_ms is None:
+            return False
         if end_ms <= now_ms:
             return True
         at_ms = self.clock.monotonic(end_ms)  # it stays right when this clock was wrong and is put back
@@ -591,3 +594,9 @@ class Replica:
                 # Without a call between them, where Ctrl-C could come.
                 watcher.taken, watcher.before = taken, {}
             watcher.wake = _nobody if watcher.taken else wake
+
+
+def _expiry_ms(strategy: Strategy, state: bytes, now_ms: int) -> int | None:
+    ttl_ms = strategy.ttl_ms(state) if state and strategy.is_live(state) else 0
+    # A stamp in the future comes from a wrong clock.
+    return min(milliseconds_of(strategy.time(state)), now_ms) + ttl_ms if ttl_ms else None

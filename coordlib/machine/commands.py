@@ -45,7 +45,7 @@ from coordlib.errors import (
     UsageError,
     invariant,
 )
-from coordlib.machine.limits import Limits, exceeded
+from coordlib.machine.limits import Limits, too_large
 
 
 class StaleRequest(IndeterminateError):
@@ -64,8 +64,8 @@ class UnknownCommand(FatalError):
 
 Check: TypeAlias = Callable[[Any, Limits], object]
 """
-Refuses a decoded value. Raises `RemoteProtocolError` for a value that no correct node sends, `UsageError` for one that is
-out of range, `QuotaExceeded` for one that is larger than its limit.
+Refuses a decoded value. Raises `RemoteProtocolError` for a value that no correct node sends, and `UsageError` for one that
+is out of range or larger than its limit.
 """
 
 UINT_MAX: Final = (1 << 63) - 1
@@ -104,7 +104,7 @@ def _check_name(value: Any, limits: Limits) -> None:
     if not value:
         raise UsageError("a name must not be empty")
     if len(value) > limits.name_size_bytes_max:
-        raise exceeded("name_size_bytes_max", limits.name_size_bytes_max, len(value))
+        raise too_large("a name", "name_size_bytes_max", limits.name_size_bytes_max, len(value))
 
 
 def _check_text(value: Any, limits: Limits) -> None:
@@ -114,7 +114,7 @@ def _check_text(value: Any, limits: Limits) -> None:
     if 4 * len(value) > limits.name_size_bytes_max:
         size = len(value.encode("utf-8", "surrogatepass"))
         if size > limits.name_size_bytes_max:
-            raise exceeded("name_size_bytes_max", limits.name_size_bytes_max, size)
+            raise too_large("a name", "name_size_bytes_max", limits.name_size_bytes_max, size)
 
 
 def _check_word(value: Any, limits: Limits) -> None:
@@ -185,7 +185,7 @@ def _sized_bytes(limit: str) -> Check:
         if type(value) is not bytes:
             raise malformed("not bytes")
         if len(value) > getattr(limits, limit):
-            raise exceeded(limit, getattr(limits, limit), len(value))
+            raise too_large("an argument", limit, getattr(limits, limit), len(value))
 
     return check_bytes
 
@@ -199,7 +199,7 @@ def _sized(hint: Any, limit: str) -> Check:
         if type(value) is not expected:
             raise malformed(f"not of type {expected.__name__}")
         if limit and len(value) > getattr(limits, limit):
-            raise exceeded(limit, getattr(limits, limit), len(value))
+            raise too_large("an argument", limit, getattr(limits, limit), len(value))
         for item in value:
             checks[0](item, limits)
         if expected is dict:
@@ -421,11 +421,10 @@ def decode_command(data: bytes, limits: Limits) -> tuple[Command[...], list[Any]
     Raises:
         UnknownCommand: It is of a newer version.
         RemoteProtocolError: It is no command.
-        UsageError: An argument is out of its range.
-        QuotaExceeded: An argument or the whole is larger than its limit.
+        UsageError: An argument is out of range, or it or the whole command is larger than its limit.
     """
     if len(data) > limits.entry_size_bytes_max:
-        raise exceeded("entry_size_bytes_max", limits.entry_size_bytes_max, len(data))
+        raise too_large("the request", "entry_size_bytes_max", limits.entry_size_bytes_max, len(data))
     items = _read(data)
     guard = None
     if type(items) is list and items and type(items[0]) is list:

@@ -10,13 +10,21 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from coordlib.errors import invariant
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.table import CHUNK_BYTES, TableView
 
-__all__ = ["CHANGE_OVERHEAD_BYTES", "DROPS_MAX", "ChangeFields", "History", "HistoryView", "Rewind"]
+__all__ = [
+    "CHANGE_OVERHEAD_BYTES",
+    "DROPS_MAX",
+    "ChangeFields",
+    "History",
+    "HistoryView",
+    "Rewind",
+    "split_page",
+]
 
 ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
 """
@@ -326,3 +334,9 @@ class HistoryView:
 
     def close(self) -> None:
         self._changes = []
+
+
+def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
+    """Split the rows of `Maps.changes` into those of complete log entries, and those of one that continues on the next page."""
+    end = bisect_right(rows, up_to, key=itemgetter(1))
+    return rows[:end], rows[end:]

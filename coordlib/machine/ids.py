@@ -34,7 +34,7 @@ from coordlib.machine.commands import (
     query,
 )
 from coordlib.machine.kind import Context, Kind
-from coordlib.machine.limits import Limits, exceeded
+from coordlib.machine.limits import Limits, exceeded, too_large
 from coordlib.machine.table import BytesTable
 
 __all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "GeneratorLayout", "IdWindows"]
@@ -70,7 +70,7 @@ def _check_window(value: Any, limits: Limits) -> None:
     if value == 0:
         raise UsageError("a window must be at least 1 ms")
     if value > limits.ids_window_ms_max:
-        raise exceeded("ids_window_ms_max", limits.ids_window_ms_max, value)
+        raise too_large("the window", "ids_window_ms_max", limits.ids_window_ms_max, value)
 
 
 LayoutFields: TypeAlias = Annotated[Sequence[int], _check_layout]

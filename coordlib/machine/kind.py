@@ -114,6 +114,10 @@ class Context(Space):
         """The date of the command, in ms since 1970. It may be corrected, also backwards: never measure with it."""
         return self.now_ms + self.date_offset_ms
 
+    def present_ms(self) -> int:
+        """Return the elapsed time for a query. On the leader it advances even while nothing is logged."""
+        return self.now_ms if self.leader_clock is None else self.leader_clock()
+
     def check_room(self, growth_bytes: int) -> None:
         """
         Refuse to make the state too large. What does not make it larger is never refused.

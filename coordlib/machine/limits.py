@@ -7,14 +7,20 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coordlib.quotas import exceeded
+from coordlib.quotas import exceeded, too_large
 
-__all__ = ["ENTRY_OVERHEAD_BYTES", "Limits", "exceeded"]
+__all__ = ["ENTRY_OVERHEAD_BYTES", "RESERVED_MAPS", "Limits", "exceeded", "too_large"]
 
 ENTRY_OVERHEAD_BYTES = 128
 """
 What a key costs beside its bytes and those of its value: two object headers and a slot in a dict (measured).
 """
+
+RESERVED_MAPS = frozenset(
+    b"coordlib." + name
+    for name in b"barrier consumers election group latch lease once_per projections".split()
+)
+"""The maps that coordinate processes. Each has `reserve_size_bytes` that no other data can take, and is not in `maps_max`."""
 
 
 class Limits(NamedTuple):
@@ -61,7 +67,7 @@ class Limits(NamedTuple):
     )  # of all maps, not in `state_size_bytes_max`. The largest gives way
     history_changes_max: int = 100_000  # kept for one map, unless it has settings of its own
     history_age_ms_max: int = 24 * 60 * 60 * 1000  # the same
-    session_keys_max: int = 4096  # that end with a session; with those in `maps.RESERVED_MAPS`, twice as many
+    session_keys_max: int = 4096  # that end with a session; with those in `RESERVED_MAPS`, twice as many
     append_events_max: int = 4096  # in one append to a stream
-    # Each of `maps.RESERVED_MAPS` may take so much also of a full state. And the largest map leaves so much for the others.
+    # Each of `RESERVED_MAPS` may take so much also of a full state. And the largest map leaves so much for the others.
     reserve_size_bytes: int = 64 * 1024 * 1024

@@ -117,7 +117,9 @@ class AcquisitionRecord:
 
     @property
     def state(self) -> str:
-        """The state of a holder, as listings show it."""
+        """The state that listings show."""
+        if not self.token:
+            return "waiting"
         if self.until_ms:
             return "finishing" if self.until_ms == _UNTIL_UNPINNED else "delayed"
         return "broken" if self.is_broken else "holding"
@@ -449,8 +451,8 @@ class Locks(Kind):
     @query(16)
     def info(self, lock: Name) -> Reply:
         """
-        Reply: [session, owner, token, since ms] of the oldest holder or None, [[session, owner], ...] of the first waiters,
-        number of waiters.
+        Reply: [session, owner, token, since ms, state] of the oldest holder or None, [[session, owner], ...] of the first
+        waiters, number of waiters.
         """
         held = self.table.get(lock) or LockState()
         shown = [self._row(waiter)[:2] for waiter in islice(held.waiters, _CONTENDERS_SHOWN)]
@@ -458,7 +460,7 @@ class Locks(Kind):
 
     @query(17)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[lock, session, owner, token, since ms, waiters], ...] sorted by name, are there more. See `info`."""
+        """Reply: [[lock, session, owner, token, since ms, state, waiters], ...] sorted by name, are there more."""
         limit = max(1, min(limit, _LOCKS_SHOWN))
         rows: list[tuple[Any, ...]] = []
         for name, held in self.table.items(b"" if after is None else after + b"\0"):
@@ -472,7 +474,7 @@ class Locks(Kind):
     def contenders(self, lock: Name) -> Reply:
         """Reply: [[owner, state, token, ms held], ...] of the first holders, and then of the first waiters."""
         context, held = self.context, self.table.get(lock) or LockState()
-        now_ms = self._read_clock()
+        now_ms = context.present_ms()
         rows = [
             (context.owner_of(each.session), each.state, each.token, now_ms - each.since_ms)
             for each in islice(held.holders.values(), _CONTENDERS_SHOWN)
@@ -484,10 +486,18 @@ class Locks(Kind):
         return (rows,)
 
     @query(20)
-    def is_taken(self, locks: Sequence[Name], permits: Uint) -> Reply:
-        """Reply: whether an acquisition with these permits would have to wait."""
-        found = [self.table.get(name) for name in locks]
-        return (any(lock.waiters or not lock.has_room(permits) for lock in found if lock is not None),)
+    def obstacle(self, locks: Sequence[Name], permits: Uint) -> Reply:
+        """
+        Reply: None if an acquisition with these permits would be granted now. Otherwise [lock, session, owner, state, token] of
+        the oldest holder of a full lock, or of the first waiter for a lock that has room.
+        """
+        for name in locks:
+            lock = self.table.get(name) or LockState()
+            if (other := lock.waiter if lock.has_room(permits) else lock.holder) is not None:
+                return (
+                    (name, other.session, self.context.owner_of(other.session), other.state, other.token),
+                )
+        return (None,)
 
     @query(22)
     def pinning(self, resources: Sequence[Text]) -> Reply:
@@ -495,18 +505,14 @@ class Locks(Kind):
         rows = (decode(record)[:-1] for _, record in self.pins.items())
         return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
 
-    def _read_clock(self) -> int:
-        context = self.context
-        return context.now_ms if context.leader_clock is None else context.leader_clock()
-
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
         """Return the breaks that a session has not confirmed by a release. The leader repeats their notices."""
         mine = self._by_session.get(session, {}).values()
         held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
         return held + [LockBroken(*row) for row in self.seized if row[0] == session]
 
-    def _row(self, each: AcquisitionRecord) -> tuple[int, str, int, int]:
-        return each.session, self.context.owner_of(each.session), each.token, each.since_ms
+    def _row(self, each: AcquisitionRecord) -> tuple[int, str, int, int, str]:
+        return each.session, self.context.owner_of(each.session), each.token, each.since_ms, each.state
 
     # --- state --------------------------------------------------------------------------------------------
 

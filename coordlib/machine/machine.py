@@ -20,7 +20,6 @@ from coordlib.errors import (
     FatalError,
     InvariantViolation,
     Overloaded,
-    QuotaExceeded,
     RemoteProtocolError,
     UsageError,
     invariant,
@@ -228,7 +227,7 @@ class Machine:
         try:
             decode_command(command, self.limits)
         except CoordError as error:
-            return isinstance(error, (QuotaExceeded, UsageError))
+            return isinstance(error, UsageError)
         return False
 
     # --- applying -----------------------------------------------------------------------------------------

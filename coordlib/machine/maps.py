@@ -7,13 +7,11 @@ A record is ``>QQQ`` (create revision, mod revision, version) and then the value
 """
 
 import struct
-from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from heapq import merge, nsmallest
 from itertools import islice, repeat
-from operator import itemgetter
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
@@ -37,10 +35,10 @@ from coordlib.machine.gaps import Gaps, check_not_lost
 from coordlib.machine.history import DROPS_MAX, ChangeFields, History, Rewind
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.ledger import Ledger
-from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits, exceeded
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, RESERVED_MAPS, Limits, exceeded, too_large
 from coordlib.machine.table import BytesTable, Table, TableView
 
-__all__ = ["NAME_SEPARATOR", "VALUE_AT", "Maps", "split_page"]
+__all__ = ["NAME_SEPARATOR", "VALUE_AT", "Maps"]
 
 _REVISIONS = struct.Struct(">QQQ")
 VALUE_AT = _PREFIX = _REVISIONS.size  # where the value begins in a record
@@ -55,12 +53,6 @@ CURSORS_BYTES_MAX = 64 * 1024 * 1024  # held for all cursors together, because m
 NAME_SEPARATOR = b"\xff"  # no UTF-8 text has this byte
 _RECENT_MAX = 1024  # changes. Only a query that is further behind looks at each of its maps
 _TOPICS_MAX = 16  # a query of more maps waits for the one topic "maps"
-
-RESERVED_MAPS = frozenset(
-    b"coordlib." + name
-    for name in (b"barrier", b"consumers", b"election", b"group", b"latch", b"once_per", b"projections")
-)
-"""The maps that coordinate processes. Each has `reserve_size_bytes` that no other data can take, and is not in `maps_max`."""
 
 Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
 Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
@@ -89,7 +81,9 @@ def _check_bound(value: Any, limits: Limits) -> None:
         raise malformed("not bytes")
     # One byte more than a key: `key + b"\0"` is the next one after `key`.
     if len(value) > limits.key_size_bytes_max + 1:
-        raise exceeded("key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1)
+        raise too_large(
+            "a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1
+        )
 
 
 Bound: TypeAlias = Annotated[bytes, _check_bound]  # of a range of keys
@@ -100,12 +94,6 @@ Names: TypeAlias = Annotated[bytes, "entry_size_bytes_max"]  # of maps, joined b
 def _split_names(names: bytes) -> frozenset[bytes]:
     """A client asks for the same maps again and again, and there may be thousands."""
     return frozenset(names.split(NAME_SEPARATOR))
-
-
-def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
-    """Split the rows of `Maps.changes`: those of whole log entries, and those of an entry that goes on in the next page."""
-    end = bisect_right(rows, up_to, key=itemgetter(1))
-    return rows[:end], rows[end:]
 
 
 class Maps(Kind):
@@ -571,6 +559,16 @@ class Maps(Kind):
     def contains(self, name: Name, key: Key) -> Reply:
         """Reply: is it there."""
         return (self._record(name, key) is not None,)
+
+    @query(10)
+    def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
+        """Reply: whether the key exists (with the `expected` value, if given), and the ms until its deadline or None."""
+        record, expiry = self._record(name, key), self._expiry(name, key)
+        if record is None or expected not in (None, record[_PREFIX:]):
+            return False, None
+        if expiry is None or not expiry.deadline_ms:
+            return True, None
+        return True, max(0, expiry.deadline_ms - self.context.present_ms())
 
     @query(4)
     def size(self, name: Name) -> Reply:

@@ -192,7 +192,7 @@ class MemberRegistry(Kind):
     def date(self) -> Reply:
         """Reply: the date in ms since 1970. The leader replies with the present one, others with that of the last entry."""
         context = self.context
-        now_ms = context.now_ms if context.leader_clock is None else context.leader_clock()
+        now_ms = context.present_ms()
         return (now_ms + context.date_offset_ms,)
 
     @query(106)

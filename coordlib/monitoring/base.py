@@ -31,6 +31,7 @@ _PREFIXES: Final = {
     "recipes/prefixes": "folders",
     "streams/backends": "streams",
     "streams/stream": "streams",
+    "locks/locked": "locks",
     "transactions/callee": "transactions",
     "transactions/coordinator": "transactions",
     "transactions/initiator": "transactions",
@@ -39,6 +40,7 @@ _PREFIXES: Final = {
 _NAMES: Final = {
     "consumers.supervise": "consumers.patient_round",
     "elections.leadership": "elections.leads_here",
+    "locks.try_acquire": "locks.acquire",
     "maps.put_expiring": "maps.put_ending",
 }
 

@@ -253,11 +253,11 @@ class _Tables:
         bodies = [Locks.contenders.encode(name) for name, *_ in locks]
         replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
         rows = []
-        for (name, _, oldest, token, _, waiting), (found,) in zip(locks, replies, strict=True):
+        for (name, _, oldest, token, _, oldest_state, waiting), (found,) in zip(locks, replies, strict=True):
             if not found or found[0][2] != token:  # the lock may have passed on meanwhile
-                found = [(oldest, "holding", token, 0)]
+                found = [(oldest, oldest_state, token, 0)]
             holders = [
-                who if state == "holding" else f"{who} ({state})"
+                who if state == "holding" else f"{who} ({state})".lstrip()
                 for who, state, *_ in found
                 if state != "waiting"
             ]

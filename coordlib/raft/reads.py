@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 
-__all__ = ["Lease", "ReadQueue"]
+__all__ = ["ReadLease", "ReadQueue"]
 
 
 class ReadQueue:
@@ -68,7 +68,7 @@ class ReadQueue:
         self.pending_count = 0
 
 
-class Lease:
+class ReadLease:
     """
     Until when a quorum has promised this leader not to vote for another. Each term has a new one.
 

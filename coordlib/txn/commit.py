@@ -428,7 +428,9 @@ def _read_decision(tx: TransactionRecord, reply: bytes) -> CommitResult:
     raise _unknown(tx, "it began so long ago that the log no longer keeps its outcome", None)
 
 
-def _not_decided(tx: TransactionRecord, error: CoordError) -> TransactionAborted:
+def _not_decided(tx: TransactionRecord, error: CoordError) -> CoordError:
+    if isinstance(error, UsageError) and "limit" in error.details:  # running it again would not help
+        return UsageError(f"the transaction was rolled back, because {error}", **error.details)
     return _aborted(tx, error.code, f"the cluster did not take the decision: {error}", error)
 
 

@@ -160,7 +160,7 @@ def test_locks_lists_holders_and_waiters(cluster: Cluster, cli: CommandLine) -> 
             (lock["lock"], lock["token"]) for lock in locks
         ]
         assert {(f"solo.{os.getpid()}", 0)} == {(lock["holder"], lock["waiters"]) for lock in locks}
-        assert ["invoice-42", f"solo.{os.getpid()}", str(grant.token), "0"] in [
+        assert ["invoice-42", f"solo.{os.getpid()}", "holding", str(grant.token), "0"] in [
             line.split() for line in cli("locks").splitlines()
         ]
 
@@ -170,7 +170,8 @@ def test_locks_shows_and_breaks_a_lock(cluster: Cluster, cli: CommandLine) -> No
     assert [(row["owner"], row["state"]) for row in json.loads(cli("locks show report --json"))] == [
         (f"solo.{os.getpid()}", "holding")
     ]
-    cli("locks break", 2)
+    with pytest.raises(SystemExit, match="2"):
+        cli("locks break")
     cli("locks break report")
     assert grant and grant.lost and not cluster.lock("report").locked()
 

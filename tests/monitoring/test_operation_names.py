@@ -21,9 +21,10 @@ NAMES = {
     "groups": "join leave members remove",
     "hosting": "register",
     "ids": "await inspect mint mint_many",
+    "leases": "acquire extend release remaining",
     "locks": "acquire break contenders info locked release",
     "maps": "clear delete get get_versioned history items keep_history keys pop popitem put put_ending"
-    " setdefault update",
+    " setdefault ttl update",
     "members": "change list promote replace",
     "operating": "backup transfer",
     "sequential": "revision wait_for",

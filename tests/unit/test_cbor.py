@@ -163,9 +163,9 @@ def test_a_request_is_encoded_without_a_call_that_would_swallow_ctrl_c() -> None
     called: list[str] = []
     sys.setprofile(lambda frame, *_: called.append(frame.f_code.co_name))
     try:
-        bodies = {Locks.is_taken.encode([b"a"], 1), Locks.revoke.encode_guarded((b"a", 1), b"a")}
+        bodies = {Locks.obstacle.encode([b"a"], 1), Locks.revoke.encode_guarded((b"a", 1), b"a")}
         encode_value([1, {"a": [0.5], "b": 2}])
     finally:
         sys.setprofile(None)
     assert "__instancecheck__" not in called
-    assert cbor2.dumps(Locks.is_taken.part([b"a"], 1)) in bodies
+    assert cbor2.dumps(Locks.obstacle.part([b"a"], 1)) in bodies

@@ -120,7 +120,7 @@ def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
     shared: list[Any] = []
     for _ in range(11):
         shared = [shared] * 60
-    with pytest.raises(coordlib.QuotaExceeded, match=str(VALUE_SIZE_BYTES_MAX)):
+    with pytest.raises(coordlib.UsageError, match=str(VALUE_SIZE_BYTES_MAX)):
         encode_value(shared)
     circle: list[Any] = []
     circle += [circle] * 60
@@ -191,7 +191,7 @@ def test_other_keys_are_refused(key: Any, words: str) -> None:
 
 def test_a_key_has_at_most_4_kib() -> None:
     assert len(encode_key("x" * (KEY_SIZE_BYTES_MAX - 1))) == KEY_SIZE_BYTES_MAX
-    with pytest.raises(coordlib.QuotaExceeded, match=str(KEY_SIZE_BYTES_MAX)):
+    with pytest.raises(coordlib.UsageError, match=str(KEY_SIZE_BYTES_MAX)):
         encode_key("x" * KEY_SIZE_BYTES_MAX)
 
 

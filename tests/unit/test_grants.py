@@ -17,7 +17,6 @@ from coordlib.errors import (
     CommitTimeout,
     ForkedError,
     LockLost,
-    LockTimeout,
     NoQuorum,
     SessionExpired,
 )
@@ -223,14 +222,6 @@ def test_a_refused_acquisition_has_no_ttl() -> None:
     node = Node(REFUSED, ttl=1)
     assert node.lock.acquire(blocking=False) is None
     assert [cast(Expiry, each).hold_until(0) for each in node.background] == [FOREVER_MS]
-
-
-@pytest.mark.parametrize(("name", "holder"), [("a", "this process"), ("b", "another process")])
-def test_a_refusal_says_whether_this_process_holds_the_lock(name: str, holder: str) -> None:
-    node = Node(GRANTED, REFUSED)
-    node.grant()
-    with pytest.raises(LockTimeout, match=holder), Lock(lock_spec(cast(Any, node), name, timeout=0)):
-        pass
 
 
 @pytest.mark.parametrize("is_extended_first", [True, False])

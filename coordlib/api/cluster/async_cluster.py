@@ -23,7 +23,7 @@ from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
-from coordlib.api.locks.locked import locked
+from coordlib.api.locks.locked import AsyncTryLock, SkippingDecorator, locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
 from coordlib.api.maps.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.maps.counters import AsyncCounter
@@ -33,6 +33,7 @@ from coordlib.api.maps.sequential import AsyncSequentialMap
 from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.recipes.elections import AsyncElection, LeaderOnly, once_per_gen
 from coordlib.api.recipes.groups import AsyncGroup
+from coordlib.api.recipes.leases import AsyncLease
 from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
@@ -111,6 +112,11 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         )
         return AsyncLock(spec)
 
+    def try_lock(self, name: str, **options: Unpack[LockOptions]) -> AsyncTryLock:
+        """Return a context manager for `async with` that yields the grant, or None if busy. See `Cluster.try_lock`."""
+        options["timeout"] = options.get("timeout") or 0
+        return AsyncTryLock(lock_spec(self._node, name, **options))
+
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
         """The lock `name`, which the task that holds it may acquire again. For the options, see `lock`."""
         return AsyncRLock(lock_spec(self._node, name, **options))
@@ -127,20 +133,40 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
         return AsyncSemaphore(lock_spec(self._node, name, permits, **options))
 
+    @overload
     def locked(
         self,
         name: LockName,
         *,
+        if_held: Literal["wait"] = "wait",
         timeout: float | None = None,
         ttl: float | None = None,
-    ) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
+
+    @overload
+    def locked(
+        self,
+        name: LockName,
+        *,
+        if_held: Literal["skip"],
+        timeout: float | None = None,
+        ttl: float | None = None,
+    ) -> SkippingDecorator: ...
+
+    def locked(
+        self, name: LockName, *, if_held: str = "wait", timeout: float | None = None, ttl: float | None = None
+    ) -> Any:
         """
         Decorate an `async def` to run only while holding a lock. See `Cluster.locked`.
 
         Raises:
             FlavourError: When decorating a plain function: it would block the event loop.
         """
-        return locked(self._node, name, timeout, ttl, needs_async=True)
+        return locked(self._node, name, if_held, timeout, ttl, needs_async=True)
+
+    def lease(self, name: str) -> AsyncLease:
+        """Return the lease `name`, whose methods must be awaited. See `Cluster.lease`."""
+        return AsyncLease(self._node, name)
 
     @overload
     def map(

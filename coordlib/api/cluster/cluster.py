@@ -33,7 +33,7 @@ from coordlib.api.ids import Generators, Ids
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock
-from coordlib.api.locks.locked import locked
+from coordlib.api.locks.locked import SkippingDecorator, TryLock, locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
 from coordlib.api.maps.batches import Batch, Equals, Unchanged
 from coordlib.api.maps.counters import Counter
@@ -43,6 +43,7 @@ from coordlib.api.maps.sequential import SequentialMap
 from coordlib.api.recipes.barriers import Barrier, Latch
 from coordlib.api.recipes.elections import Election, LeaderOnly, once_per_gen
 from coordlib.api.recipes.groups import Group
+from coordlib.api.recipes.leases import Lease
 from coordlib.api.streams.aggregates import A, Aggregates
 from coordlib.api.streams.stream import Event, ReadingAll, Stream, keep_events_gen
 from coordlib.api.streams.subscriptions import Subscription
@@ -165,20 +166,29 @@ class Cluster(ClusterBase):
         on_suspended: GrantCallback | None = None,
     ) -> Lock:
         """
-        The lock `name`, for a `with` block, which returns the grant. This alone sends nothing.
+        Return the lock `name`. Nothing is sent to the cluster until you acquire it.
 
-        A lock that is released inside a transaction stays held until that has ended, and the transaction can take it again.
-        That returns the same grant, with the `ttl` and `delay` of the first acquisition.
-        Taking a lock there raises TransactionConflict if the wait may be a deadlock, or a database has taken its snapshot.
+        ```python
+        with cluster.lock("invoices", timeout=5) as grant:
+            invoices.put("next", 1042, guard=grant)
+        ```
+
+        A lock that is released inside a transaction stays held until that transaction has finished. The transaction can take it
+        again, and then gets the same grant, with the `ttl` and `delay` of the first acquisition. Acquiring a lock inside a
+        transaction raises `TransactionConflict` if the wait may be a deadlock, or if a database has already taken its snapshot.
 
         Args:
-            timeout: Seconds to wait for the lock: in a `with` block, and in `acquire()`. None: without a limit.
-            ttl: Seconds after which a grant ends, unless `grant.extend()` is called: for a holder that hangs while its process
-                lives. None: it is held until it is released, or its process dies.
-            delay: If the holder's session expires, nobody gets the lock for so many more seconds. It is for stores that
-                cannot check tokens: late writes of the holder can arrive meanwhile.
-            on_lost: Called with the grant, on a thread of coordlib, when the lock was lost.
-            on_suspended: The same, when the cluster does not answer, and the lock may soon be lost.
+            name: A string of 1 to 255 bytes in UTF-8. Hash anything that may be longer, such as a URL.
+            timeout: The number of seconds that a `with` block or `acquire()` waits for the lock, or None for no limit.
+            ttl: The number of seconds, from 0.1 up to ten years, after which the lock is lost unless `grant.extend()` is
+                called. It protects against a holder that hangs. By default the lock is held as long as its process lives.
+            delay: The number of seconds, at most 3600, for which the lock stays blocked after its holder's session has expired.
+                This gives late writes time to arrive at a store that cannot check tokens.
+            on_lost: Called with the grant, on a thread of coordlib, when the lock has been lost.
+            on_suspended: Called in the same way when the cluster stops answering, so that the lock may soon be lost.
+
+        Raises:
+            UsageError: An argument is invalid or exceeds its limit.
         """
         spec = lock_spec(
             self._node,
@@ -190,6 +200,26 @@ class Cluster(ClusterBase):
             on_suspended=on_suspended,
         )
         return Lock(spec)
+
+    def try_lock(self, name: str, **options: Unpack[LockOptions]) -> TryLock:
+        """
+        Return a context manager that holds the lock `name` if it is free, and yields None instead of waiting if it is busy.
+
+        ```python
+        with cluster.try_lock("sync") as grant:
+            if grant:
+                synchronize()
+        ```
+
+        The arguments and their limits are those of `lock`, except that `timeout` defaults to 0. With a timeout, it yields None
+        only after waiting that long.
+
+        None always means that the cluster has found the lock busy. If the cluster does not answer within `request_timeout`,
+        entering the block raises `NoQuorum`, `CommitTimeout` or another error of `Lock.acquire`. Leaving it raises `LockLost`
+        if the lock was lost.
+        """
+        options["timeout"] = options.get("timeout") or 0
+        return TryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
         """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
@@ -204,28 +234,51 @@ class Cluster(ClusterBase):
         return Lock(multilock_spec(self._node, names, **options))
 
     def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> Semaphore:
-        """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
+        """The lock `name`, for at most `permits` (1 to 2**32 - 1) holders at once. For the name and options, see `lock`."""
         return Semaphore(lock_spec(self._node, name, permits, **options))
 
+    @overload
     def locked(
         self,
         name: LockName,
         *,
+        if_held: Literal["wait"] = "wait",
         timeout: float | None = None,
         ttl: float | None = None,
-    ) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
+
+    @overload
+    def locked(
+        self,
+        name: LockName,
+        *,
+        if_held: Literal["skip"],
+        timeout: float | None = None,
+        ttl: float | None = None,
+    ) -> SkippingDecorator: ...
+
+    def locked(
+        self, name: LockName, *, if_held: str = "wait", timeout: float | None = None, ttl: float | None = None
+    ) -> Any:
         """
         Decorate a function, `def` or `async def`, to run only while holding a lock.
 
         Args:
-            name: The lock's name, or a function of the call's arguments that returns it.
-            timeout, ttl: Those of `lock`. The function cannot extend the ttl.
+            name: The name of the lock (at most 255 bytes), or a function that computes it from the arguments of each call.
+            if_held: What a call does if the lock is busy. With "wait" it waits, and raises `LockTimeout` after `timeout`. With
+                "skip" it returns None without running the function: immediately, or after `timeout` if that is given. An
+                unreachable cluster raises an error in both cases.
+            timeout, ttl: The same as for `lock`. The function cannot extend the ttl.
 
         Raises:
             FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator or a
                 context manager: their code would run without the lock.
         """
-        return locked(self._node, name, timeout, ttl, needs_async=False)
+        return locked(self._node, name, if_held, timeout, ttl, needs_async=False)
+
+    def lease(self, name: str) -> Lease:
+        """Return the lease `name` (at most 255 bytes), an exclusive claim that outlives its process. See `Lease`."""
+        return Lease(self._node, name)
 
     @overload
     def map(
@@ -279,7 +332,7 @@ class Cluster(ClusterBase):
         resolve: str | None = None,
     ) -> Map[K, V] | EventualMap[K, V]:
         """
-        The replicated map `name`. It need not be created. This alone sends nothing.
+        Return the replicated map `name` (at most 255 bytes). Maps need not be created, and this call sends nothing.
 
         Args:
             value_type: The type of the values: a dataclass, a pydantic model, a msgspec struct, or a type such as `list[str]`.
@@ -298,7 +351,7 @@ class Cluster(ClusterBase):
         return kind(self._node, name, codec, value_type)
 
     def group(self, name: str) -> Group:
-        """The group `name`: join it, see who is there, share out keys. This alone sends nothing."""
+        """Return the group `name` (at most 255 bytes), which processes join to see each other and to divide up keys."""
         return Group(self._node, name)
 
     @property
@@ -314,12 +367,16 @@ class Cluster(ClusterBase):
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> Election:
-        """A candidate of the election `name`. While it leads, all see its `payload`. The callbacks are those of `lock`."""
+        """
+        Return a candidate for the election `name` (at most 237 bytes).
+
+        While it leads, every process can read its `payload` (at most 1 MiB). The callbacks are the same as for `lock`.
+        """
         return Election(self._node, name, payload, on_lost, on_suspended)
 
     def leader_only(self, name: str) -> LeaderOnly:
         """
-        Decorate a function, `def` or `async def`, to run only in the process that leads the election `name`.
+        Decorate a function, `def` or `async def`, to run only in the leader of the election `name` (at most 237 bytes).
 
         In other processes a call returns None. If nobody leads, the caller's process becomes the leader, and stays it. Each
         call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function, but its
@@ -331,7 +388,8 @@ class Cluster(ClusterBase):
         """
         True for one caller, and then False for all callers for so many seconds: `if cluster.once_per("report", 3600)`.
 
-        The period is a ttl: see `Map.put`. It is used up even if the winner crashes, and perhaps after a CommitTimeout.
+        The name has at most 255 bytes. The period is a ttl: see `Map.put`.
+        It is used up even if the winner crashes, and perhaps after a CommitTimeout.
         """
         return shard_for(self._node, name).run(once_per_gen(self._node, name, seconds))
 
@@ -342,20 +400,20 @@ class Cluster(ClusterBase):
         action: Callable[[], object] | None = None,
         timeout: float | None = None,
     ) -> Barrier:
-        """The barrier `name`. The other arguments are those of `threading.Barrier`. This alone sends nothing."""
+        """Return the barrier `name` (at most 255 bytes) for 1 to 1,000 parties. The arguments are as in `threading.Barrier`."""
         return Barrier(self._node, name, parties, action, timeout)
 
     def latch(self, name: str, count: int) -> Latch:
-        """The latch `name`, which opens after `count` calls of `count_down()`. This alone sends nothing."""
+        """Return the latch `name` (at most 255 bytes), which opens after `count` (at most 100,000) calls of `count_down()`."""
         return Latch(self._node, name, count)
 
     def counter(self, name: str) -> Counter:
-        """The replicated counter `name`. It begins at 0."""
+        """Return the replicated counter `name` (at most 255 bytes), a signed 64-bit integer that starts at 0."""
         return Counter(self._node, name)
 
     def stream(self, name: str) -> Stream:
         """
-        The event stream `name`, for example "order-17". It need not be created. This alone sends nothing.
+        Return the event stream `name` (at most 255 bytes), such as "order-17". Streams need not be created.
 
         What comes before the first "-" is the stream's category: see `subscribe`.
         """
@@ -432,6 +490,7 @@ class Cluster(ClusterBase):
         Workers that share out the streams, and handle each event at least once. A `with` block runs one worker.
 
         Args:
+            name: At most 255 bytes.
             handlers: As for `projection`. All workers of the group must have the same types, and the same `category`.
             after: The group skips the events up to this position.
             attempts: An event is parked when its function has raised so often, or its worker has died so often with it alone.
@@ -452,8 +511,9 @@ class Cluster(ClusterBase):
         A view that follows the events of all streams. It runs in a `with` block. This alone sends nothing.
 
         Args:
-            name: Under it the cluster or the database keeps the position. Another name, or another map, begins with the first
-                event. Projections with the same name take turns, so give each database its own name.
+            name: Up to 200 letters, digits, "_", "-" or ".". The position is stored under it, so another name or another
+                map starts from the first event.
+                Projections with the same name take turns, so give each database its own name.
             handlers: A function for each type of events: `{Account.deposited: on_deposited}`. The type can also be a class or
                 a name. The function gets the event, and what `into` says.
             into: A function that connects with psycopg 3, PyMySQL or sqlite3: each event counts exactly once, and the functions
@@ -466,7 +526,7 @@ class Cluster(ClusterBase):
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> Ids:
         """
-        The generator of ids `name`. Ids are unique under one name, but not across names. This alone sends nothing.
+        Return the id generator `name` (at most 255 bytes). Ids are unique under one name, but not across names.
 
         All calls with the same name return the same object: threads share one worker.
 
@@ -485,6 +545,8 @@ class Cluster(ClusterBase):
         """
         Begin a conditional batch: compare, `then` write, `otherwise` write, `commit`. Only `commit` sends it.
 
+        A batch may have 4,096 conditions, 4,096 writes in each branch, and 4 MiB in total.
+
         Args:
             conditions: On keys of this handle's maps. All must hold for `then`. Without conditions, `then` is written.
 
@@ -498,7 +560,8 @@ class Cluster(ClusterBase):
         A transaction over maps, counters, locks, databases and services: everything is committed, or nothing.
 
         It reads maps at one revision, and writes them when it commits. Databases keep their own isolation: the whole is
-        atomic, but not isolated.
+        atomic, but not isolated. It may read 4,096 keys or ranges and write 4,096 keys, with 4 MiB in total, and have 64
+        participants. Beyond that, it rolls back and raises `UsageError`.
 
         It commits only while the locks in and around it are held, and they pass on only when every database has finished.
         The decision checks a lock if the lock's shard makes it. Otherwise the holder's clock is read just before the commit.

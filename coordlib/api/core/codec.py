@@ -31,7 +31,8 @@ import cbor2
 
 from coordlib import cbor
 from coordlib.config import plain_name
-from coordlib.errors import QuotaExceeded, UsageError
+from coordlib.errors import UsageError
+from coordlib.quotas import too_large
 
 __all__ = [
     "CANONICAL",
@@ -60,15 +61,6 @@ class Codec(NamedTuple):
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
-
-
-def _too_large(what: str, limit: str, size: int, maximum: int) -> QuotaExceeded:
-    return QuotaExceeded(
-        f"{what} has at least {size} bytes, {limit} is {maximum}; nothing was sent",
-        limit=limit,
-        maximum=maximum,
-        wanted=size,
-    )
 
 
 # --- values -----------------------------------------------------------------------------------------------
@@ -111,12 +103,12 @@ class _Walk:
 
         Raises:
             Unfit: It cannot be stored.
-            QuotaExceeded: It is too large.
+            UsageError: It is too large.
         """
         kind = type(value)
         self._size += len(value) if kind is str or kind is bytes else 1
         if self._size > VALUE_SIZE_BYTES_MAX:
-            raise _too_large("the value", "value_size_bytes_max", self._size, VALUE_SIZE_BYTES_MAX)
+            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, self._size)
         if kind is str:
             if not value.isascii():
                 _check_text(value)
@@ -236,8 +228,7 @@ def encode_value(value: Any, root: str = "value") -> bytes:
         root: What an error calls the value: "value['lines'][3] cannot be stored".
 
     Raises:
-        UsageError: A part of it cannot be stored.
-        QuotaExceeded: Longer than 1 MiB.
+        UsageError: A part of it cannot be stored, or it is longer than 1 MiB.
     """
     walk = _Walk()
     try:
@@ -247,7 +238,7 @@ def encode_value(value: Any, root: str = "value") -> bytes:
     encode = cbor.encode_interruptibly if walk.has_arrays else cbor.encode
     data = encode(converted, canonical=not walk.is_canonical)
     if len(data) > VALUE_SIZE_BYTES_MAX:
-        raise _too_large("the value", "value_size_bytes_max", len(data), VALUE_SIZE_BYTES_MAX)
+        raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
     return data
 
 
@@ -284,8 +275,7 @@ def encode_key(key: Any) -> bytes:
     Encoded keys of one type sort as Python sorts the keys.
 
     Raises:
-        UsageError: The key has another type, or cannot be encoded.
-        QuotaExceeded: Longer than 4 KiB.
+        UsageError: The key has another type, cannot be encoded, or is longer than 4 KiB.
     """
     kind = type(key)
     try:
@@ -302,7 +292,7 @@ def encode_key(key: Any) -> bytes:
     except OverflowError:
         raise UsageError("the key does not fit into 64 bits; use a str") from None
     if len(data) > KEY_SIZE_BYTES_MAX:
-        raise _too_large("the key", "key_size_bytes_max", len(data), KEY_SIZE_BYTES_MAX)
+        raise too_large("the key", "key_size_bytes_max", KEY_SIZE_BYTES_MAX, len(data))
     return data  # type: ignore[no-any-return]  # two bytes objects, joined
 
 
@@ -348,5 +338,5 @@ def encode_name(name: str, what: str) -> bytes:
     except UnicodeError as exc:
         raise UsageError(f"the name of a {what} cannot be encoded: {exc}") from exc
     if len(data) > NAME_SIZE_BYTES_MAX:
-        raise _too_large(f"the name of a {what}", "name_size_bytes_max", len(data), NAME_SIZE_BYTES_MAX)
+        raise too_large(f"the name of a {what}", "name_size_bytes_max", NAME_SIZE_BYTES_MAX, len(data))
     return data

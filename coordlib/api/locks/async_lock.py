@@ -39,7 +39,11 @@ class AsyncLock(LockBase, AsyncBlock):
         return threading.current_thread()
 
     async def __aenter__(self) -> Grant:
-        return await self._node.arun(self._acquire_gen(self._spec.timeout, is_block=True))
+        try:
+            return await self._node.arun(self._acquire_gen(self._spec.timeout, is_block=True))
+        except LockTimeout as error:
+            await self._node.arun(self._explain_gen(error))
+            raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         hold, task, wait = self._claim_block(), self._caller(), True

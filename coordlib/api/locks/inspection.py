@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.locks.spec import LockSpec, wait_ms
-from coordlib.errors import CommitTimeout, DefiniteError
+from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeout
+from coordlib.machine import commands
 from coordlib.machine.locks import Locks
-from coordlib.ops.request import FOREVER_MS, OpGen, Pause
+from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Contender", "LockInfo", "break_gen", "contenders_gen", "info_gen", "locked_gen"]
+__all__ = ["Contender", "LockInfo", "break_gen", "contenders_gen", "explain_gen", "info_gen", "locked_gen"]
 
 BREAK_POLL_SECONDS: Final = 0.05
+EXPLAIN_TIMEOUT_MS: Final = 1000
+
+_EXPLANATIONS: Final = {
+    "holding": "is held by {}",
+    "waiting": "is reserved for {}, which was in the queue first",
+    "broken": "was broken, and passes on when {} has confirmed that",
+    "delayed": "was held by {}, and passes on when its delay is over",
+    "finishing": (
+        "was held by {} in a transaction that is still finishing, and passes on when every participant has finished. "
+        "`coordlib tx in-doubt` shows such transactions"
+    ),
+}
+_BREAK_DELAYS: Final = {
+    "broken": "its holder has not confirmed the break and that holder's session has not expired",
+    "delayed": "the session of its holder has expired and its delay is running",
+    "finishing": "the transaction of its last holder is still finishing",
+}
 
 
 class LockInfo(NamedTuple):
@@ -21,14 +40,16 @@ class LockInfo(NamedTuple):
     The oldest holder of a lock, and the length of its queue.
 
     Attributes:
-        owner: The name of the holder's process, or "" if the lock is free.
+        owner: The name of the holder's process, or "" if the lock is free or that process has died.
         token: The holder's fencing token, or 0 if the lock is free.
         waiters: The number of acquisitions that are waiting.
+        state: "free", or the holder's `Contender.state`. Only "holding" means that the owner is using the lock.
     """
 
     owner: str
     token: int
     waiters: int
+    state: str
 
 
 class Contender(NamedTuple):
@@ -55,14 +76,35 @@ def info_gen(spec: LockSpec) -> OpGen[LockInfo]:
 
 def _read_info_gen(node: Node, key: bytes) -> OpGen[LockInfo]:
     holder, _, waiters = yield from ask_gen(node, RequestKind.QUERY, Locks.info.encode(key))
-    _, owner, token, _ = holder or (0, "", 0, 0)
-    return LockInfo(owner, token, waiters)
+    _, owner, token, _, state = holder or (0, "", 0, 0, "free")
+    return LockInfo(owner, token, waiters, state)
 
 
 def locked_gen(spec: LockSpec) -> OpGen[bool]:
-    query = Locks.is_taken.encode(spec.keys, spec.permits)
-    (is_taken,) = yield from ask_gen(spec.node, RequestKind.QUERY, query)
-    return bool(is_taken)
+    (obstacle,) = yield from ask_gen(
+        spec.node, RequestKind.QUERY, Locks.obstacle.encode(spec.keys, spec.permits)
+    )
+    return obstacle is not None
+
+
+def explain_gen(spec: LockSpec, error: LockTimeout, own_holders: Mapping[int, str]) -> OpGen[None]:
+    """Add to the message of `error` what is in the way. `own_holders` describes the holders in this session, by token."""
+    query = Locks.obstacle.encode(spec.keys, spec.permits)
+    request = Request(RequestKind.QUERY, query, spec.node.clock() + EXPLAIN_TIMEOUT_MS)
+    try:
+        (obstacle,) = commands.decode_reply((yield request))
+    except CoordError:
+        return
+    if obstacle is None:
+        error.extend_message("It has been released since")
+        return
+    key, session, owner, state, token = obstacle
+    if session == spec.node.driver.view.session_id:
+        owner = own_holders.get(token, "this process")
+    else:
+        owner = repr(owner) if owner else "a process whose session has ended"
+    subject = "It" if len(spec.keys) == 1 else f"Lock {key.decode()!r}"
+    error.extend_message(f"{subject} {_EXPLANATIONS[state].format(owner)}")
 
 
 def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:
@@ -78,22 +120,21 @@ def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]
     for key in spec.keys:
         *_, tokens[key] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(key))
     for key, token in tokens.items():
-        while token and not force and not (yield from _has_passed_gen(node, key, token)):
+        while token and not force and (state := (yield from _state_before_gen(node, key, token))) is not None:
             if node.clock() >= deadline_ms:
                 raise CommitTimeout(
-                    f"lock {spec.name!r} is broken, but a holder has not confirmed it within {timeout:g} s. The lock "
-                    "passes on when that holder confirms, or when its session and its delay have expired. Use force=True "
-                    "to pass it on immediately",
+                    f"lock {spec.name!r} is broken, but has not passed on within {timeout:g} s, because "
+                    f"{_BREAK_DELAYS[state]}. Use force=True to pass it on immediately",
                     lock=spec.name,
                 )
             yield Pause(BREAK_POLL_SECONDS)
     return any(tokens.values())
 
 
-def _has_passed_gen(node: Node, key: bytes, token: int) -> OpGen[bool]:
-    """Return True if every holder up to `token` is known to have given up the lock."""
+def _state_before_gen(node: Node, key: bytes, token: int) -> OpGen[str | None]:
+    """Return the state of the oldest holder, or None if every holder up to `token` is known to have given up the lock."""
     try:
         info = yield from _read_info_gen(node, key)
     except DefiniteError:
-        return False  # raising it would wrongly tell the caller that the break did not happen
-    return not 0 < info.token <= token
+        return "broken"  # raising the error would wrongly tell the caller that the break did not happen
+    return info.state if 0 < info.token <= token else None

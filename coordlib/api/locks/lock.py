@@ -193,7 +193,7 @@ class Acquisition(Grant):
                 return (yield from self.attempt_gen())
             except LockTimeout as error:
                 if is_in_doubt:
-                    error.add_note("After an outage, the holder may also be a lost session of this process.")
+                    error.add_note("After an outage, the holder may be a lost session of this process.")
                 raise
             except (NoQuorum, IndeterminateError, SessionExpired) as error:
                 self.check_cancelled()
@@ -248,7 +248,7 @@ class Acquisition(Grant):
         if may_wait:
             return (yield from self._wait_in_queue_gen())
         self._state = _State.IDLE
-        raise LockTimeout(f"lock {self.name!r} is held by {self._describe_holder()}", lock=self.name)
+        raise LockTimeout(f"lock {self.name!r} is not free", lock=self.name)
 
     def _wait_in_queue_gen(self) -> OpGen[int]:
         session, sequence = self.session, self._request.sequence
@@ -264,8 +264,7 @@ class Acquisition(Grant):
             yield from self._leave_queue_gen()
             self.check_cancelled()
             raise LockTimeout(
-                f"lock {self.name!r} was not granted within {self.timeout or 0:g} s, and the request was withdrawn: it is "
-                f"held by {self._describe_holder()}",
+                f"lock {self.name!r} was not granted within {self.timeout or 0:g} s, and the request was withdrawn",
                 lock=self.name,
             ) from None
         if state != AcquisitionState.HELD:
@@ -307,17 +306,6 @@ class Acquisition(Grant):
     def check_cancelled(self) -> None:
         if self._is_cancelled:
             raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
-
-    def _describe_holder(self) -> str:
-        for other in list(self.session.grants.values()):
-            if isinstance(other, Acquisition) and not set(other.spec.keys).isdisjoint(self.spec.keys):
-                match [hold.owner for hold in other.holds]:
-                    case [*_, threading.Thread() as thread]:
-                        return f"this process (thread {thread.name!r})"
-                    case [*_, asyncio.Task() as task]:
-                        return f"this process (task {task.get_name()!r})"
-                return "this process"
-        return "another process"
 
     def _unconfirmed_withdrawal(self) -> CommitTimeout:
         return CommitTimeout(
@@ -622,6 +610,11 @@ class Hold:
         """Whether it still has to be released, which is true even if the lock was lost."""
         return self.acquisition.is_used_by(self)
 
+    def describe(self) -> str:
+        if isinstance(self.owner, asyncio.Task):
+            return f"this process (task {self.owner.get_name()!r})"
+        return "this process" if self.owner is None else f"this process (thread {self.owner.name!r})"
+
     def begin(self, acquisition: Acquisition) -> None:
         """Start using `acquisition`. A block begins again if its lock is released and acquired inside it."""
         if acquisition is not self.acquisition:
@@ -762,6 +755,14 @@ class LockBase:
         finally:
             self._pending.pop(new, None)
 
+    def _explain_gen(self, error: LockTimeout) -> OpGen[None]:
+        """Ask the cluster why the lock was not granted, which is only worth a request if the caller will see the error."""
+        grants = list(self._node.driver.view.grants.values())
+        holds = [hold for grant in grants if isinstance(grant, Acquisition) for hold in grant.holds]
+        return inspection.explain_gen(
+            self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds}
+        )
+
     def _reenter(self, owner: Owner) -> Acquisition | None:
         """Return an acquisition that the caller already has and may enter again. Only a reentrant lock has one."""
         return None
@@ -867,7 +868,11 @@ class Lock(LockBase):
     """
 
     def __enter__(self) -> Grant:
-        return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True))
+        try:
+            return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True))
+        except LockTimeout as error:
+            self._node.run(self._explain_gen(error))
+            raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         hold = self._claim_block()

@@ -1,25 +1,35 @@
-"""The decorator `@cluster.locked`."""
+"""Locks that serve a single block or call: `cluster.try_lock` and the decorator `@cluster.locked`."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from coordlib.api.core.base import Node
+from coordlib.api.core.base import AsyncBlock, Node
 from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.locks.async_lock import AsyncLock
+from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock, LockBase
 from coordlib.api.locks.spec import LockName, LockSpec, lock_spec
+from coordlib.errors import LockTimeout, UsageError
+from coordlib.ops.request import OpGen
 
-__all__ = ["locked"]
+__all__ = ["AsyncTryLock", "SkippingDecorator", "TryLock", "locked"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 class _SingleUse(LockBase):
-    """A lock object that serves one call, so that everything it holds can be released when the call ends."""
+    """A lock object that serves one block, so that everything it holds can be released when the block ends."""
+
+    def try_enter_gen(self) -> OpGen[Grant | None]:
+        """Enter the block, or return None if the lock is busy."""
+        try:
+            return (yield from self._acquire_gen(self._spec.timeout, is_block=True))
+        except LockTimeout:
+            return None
 
     def abandon(self) -> None:
         """Release the lock if an interrupt has kept the `with` statement from doing so."""
@@ -35,33 +45,129 @@ class _AsyncCallLock(_SingleUse, AsyncLock):
     pass
 
 
+L = TypeVar("L", _CallLock, _AsyncCallLock)
+
+
+class _TryLockBase(Generic[L]):
+    _lock_class: type[L]
+
+    def __init__(self, spec: LockSpec) -> None:
+        self._node = spec.node
+        self._lock: L = self._lock_class(spec)
+        self._is_used = False
+        self._grant: Grant | None = None
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self._lock.name!r}>"
+
+    def __bool__(self) -> bool:
+        raise UsageError(
+            "try_lock() acquires nothing until it is entered: write `with cluster.try_lock(name) as grant:`, and then "
+            "`if grant:`"
+        )
+
+    def _try_acquire_gen(self) -> OpGen[Grant | None]:
+        if self._is_used:
+            raise UsageError(
+                "the result of try_lock() serves only one block: call try_lock() again for each one"
+            )
+        self._is_used = True
+        self._grant = yield from self._lock.try_enter_gen()
+        return self._grant
+
+    def abandon(self) -> None:
+        """Release the lock in the background if it is still held. Applications do not need to call this."""
+        self._lock.abandon()
+
+
+class TryLock(_TryLockBase[_CallLock]):
+    """
+    A context manager that returns the grant of a lock, or None if the lock is busy.
+
+    ```python
+    with cluster.try_lock("sync") as grant:
+        if grant:
+            synchronize()
+    ```
+
+    The block runs in both cases, so it must check the result. `Cluster.try_lock` lists the errors.
+
+    .. versionadded:: 0.1
+    """
+
+    _lock_class = _CallLock
+
+    def __enter__(self) -> Grant | None:
+        return self._node.run(self._try_acquire_gen())
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._grant is not None:
+            self._lock.__exit__(kind, error, trace)
+
+
+class AsyncTryLock(_TryLockBase[_AsyncCallLock], AsyncBlock):
+    """
+    A `TryLock` for `async with`.
+
+    .. versionadded:: 0.1
+    """
+
+    _lock_class = _AsyncCallLock
+
+    async def __aenter__(self) -> Grant | None:
+        return await self._node.arun(self._try_acquire_gen())
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._grant is not None:
+            await self._lock.__aexit__(kind, error, trace)
+
+
+class SkippingDecorator(Protocol):
+    """The type of `locked(..., if_held="skip")`, after which a function may also return None."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> Callable[P, T | None]: ...
+
+
 def locked(
-    node: Node, name: LockName, timeout: float | None, ttl: float | None, *, needs_async: bool
-) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    node: Node, name: LockName, if_held: str, timeout: float | None, ttl: float | None, *, needs_async: bool
+) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
     """See `Cluster.locked`."""
-    # Reject bad arguments right away.
+    if if_held not in ("wait", "skip"):
+        raise UsageError(f"if_held must be 'wait' or 'skip'; got {if_held!r}")
+    skips = if_held == "skip"
+    if skips and timeout is None:
+        timeout = 0
+    # Reject invalid arguments now, instead of at the first call.
     lock_spec(node, "any" if callable(name) else name, timeout=timeout, ttl=ttl)
 
     def spec_for(*args: Any, **kwargs: Any) -> LockSpec:
         return lock_spec(node, name(*args, **kwargs) if callable(name) else name, timeout=timeout, ttl=ttl)
 
-    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+    def decorate(function: Callable[P, T]) -> Callable[P, T | None]:
         is_async = check_function(function, '@cluster.locked("name")', needs_async=needs_async)
 
         @wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-            lock = _CallLock(spec_for(*args, **kwargs))
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T | None:
+            lock = (TryLock if skips else _CallLock)(spec_for(*args, **kwargs))
             try:
-                with lock:
-                    return check_result(function, function(*args, **kwargs))
+                with lock as grant:
+                    return None if grant is None else check_result(function, function(*args, **kwargs))
             finally:
                 lock.abandon()
 
         @wraps(function)
         async def async_wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            lock = _AsyncCallLock(spec_for(*args, **kwargs))
+            lock = (AsyncTryLock if skips else _AsyncCallLock)(spec_for(*args, **kwargs))
             try:
-                async with lock:
+                async with lock as grant:
+                    if grant is None:
+                        return None
                     return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
             finally:
                 lock.abandon()

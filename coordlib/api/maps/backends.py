@@ -55,6 +55,11 @@ def encode_ttl(node: Node, seconds: float | None) -> int | None:
     return milliseconds(seconds, "ttl", high=10**12) * (100 + node.drift_percent) // 100 + 2
 
 
+def _decode_ttl(node: Node, ttl_ms: int) -> float:
+    """Convert back to seconds, without the margin that `encode_ttl` has added."""
+    return max(0, ttl_ms - 2) * 100 // (100 + node.drift_percent) / 1000
+
+
 class MapReads(Protocol):
     """The reading half of a `MapBackend`."""
 
@@ -149,6 +154,12 @@ class ReplicatedMap:
     def get_versioned_gen(self, key: bytes) -> OpGen[list[Any]]:
         """Value, create revision, mod revision, version, revision of the map."""
         return self._query(Maps.get_versioned.encode(self.name, key))
+
+    def ttl_gen(self, key: bytes, expected: bytes | None = None) -> OpGen[tuple[bool, float | None]]:
+        """Return whether the key exists (with the `expected` value, if given), and its remaining ttl in seconds or None."""
+        body = Maps.ttl.encode(self.name, key, expected)
+        exists, ttl_ms = yield from ask_gen(self._node, RequestKind.QUERY, body)  # never from a local copy
+        return exists, None if ttl_ms is None else _decode_ttl(self._node, ttl_ms)
 
     def contains_gen(self, key: bytes) -> OpGen[bool]:
         (is_there,) = yield from self._query(Maps.contains.encode(self.name, key))

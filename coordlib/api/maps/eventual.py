@@ -147,6 +147,15 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         state = self._open()[1].live(encode_key(key))
         return default if state is None else self._value(key, state)
 
+    def ttl(self, key: K) -> float | None:
+        """Return the number of seconds until a key expires in this process, or None if it has no ttl. Raises `KeyMissing`."""
+        replica, contents = self._open()
+        state = contents.live(encode_key(key))
+        if state is None:
+            raise self._missing(key)
+        remaining_ms = replica.remaining_ms(contents, state)
+        return None if remaining_ms is None else remaining_ms / 1000
+
     def __contains__(self, key: object) -> bool:
         return self._open()[1].live(encode_key(key)) is not None
 

@@ -251,6 +251,13 @@ class _MapBase(HasValues[K, V]):
             return None
         return VersionedValue(self._decode(key, found), Revision(create), Revision(mod), version)
 
+    def _ttl_gen(self, key: K) -> OpGen[float | None]:
+        self._check_outside("ttl()")
+        exists, seconds = yield from self._replicated.ttl_gen(encode_key(key))
+        if not exists:
+            raise self._missing(key)
+        return seconds
+
     def _check_outside(self, method: str) -> None:
         if self._backend is not self._replicated:
             raise UsageError(
@@ -454,6 +461,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     Keys are str, bytes or int. Values are None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, Decimal and
     UUID, or what the map's `value_type` or codec says. A value that you get is a copy: change it, then put it again.
+    A key of more than 4 KiB or a value of more than 1 MiB, as encoded, raises `UsageError`.
 
     If the `value_type` has classes, a write reads the stored value first. It keeps the fields that only another version of
     the class knows, or raises ValueUnreadable: see docs/guide/maps.md.
@@ -535,6 +543,18 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     def get_versioned(self, key: K) -> VersionedValue[V] | None:
         """The value with its revisions, or None."""
         return self._node.run(self._get_versioned_gen(key))
+
+    def ttl(self, key: K) -> float | None:
+        """
+        Return the number of seconds until a key expires, or None if it was written without a `ttl`.
+
+        The result is as of the moment when the leader answered. It is 0 for a key that is overdue but has not been removed yet.
+
+        Raises:
+            KeyMissing: The key does not exist.
+            UsageError: It was called inside a transaction.
+        """
+        return self._node.run(self._ttl_gen(key))
 
     def watch(
         self,
@@ -705,7 +725,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         **pairs: Any,
     ) -> None:
         """
-        Set many keys in one command: all or none. Takes what `dict.update` takes.
+        Set many keys in one command: all or none. Takes what `dict.update` takes, up to 4,096 keys and 4 MiB.
 
         Args:
             guard: A grant, as for `put`. This keyword is never a key: anything but a grant is an error, also None. To set
@@ -836,6 +856,10 @@ class AsyncMap(_AsyncMapReader[K, V]):
     async def get_versioned(self, key: K) -> VersionedValue[V] | None:
         """The value with its revisions, or None."""
         return await self._node.arun(self._get_versioned_gen(key))
+
+    async def ttl(self, key: K) -> float | None:
+        """Return the number of seconds until a key expires, or None if it has no ttl. See `Map.ttl`."""
+        return await self._node.arun(self._ttl_gen(key))
 
     def watch(
         self,

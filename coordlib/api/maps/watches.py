@@ -40,7 +40,8 @@ from coordlib.errors import (
     WaitTimeout,
 )
 from coordlib.machine import commands
-from coordlib.machine.maps import VALUE_AT, Maps, split_page
+from coordlib.machine.history import split_page
+from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import Do, OpGen, OrderedQuery, Pause
 from coordlib.wire.messages import RequestKind

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
-from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
+from coordlib.api.core.codec import NAME_SIZE_BYTES_MAX, decode_value, encode_key, encode_name, encode_value
 from coordlib.api.core.decorators import check_function, check_result
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.async_lock import AsyncLock
@@ -44,6 +44,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 L = TypeVar("L", Lock, AsyncLock)
 _LEADER: Final = "leader"
+_LOCK_PREFIX: Final = "coordlib.election."
 _POLLS_MAX: Final = 200
 _POLL_SECONDS: Final = 0.01
 
@@ -194,7 +195,10 @@ class _ElectionBase(Generic[L]):
 
 
 def _lock_name(election: str) -> str:
-    return f"coordlib.election.{election}"
+    size, size_max = len(encode_name(election, "election")), NAME_SIZE_BYTES_MAX - len(_LOCK_PREFIX)
+    if size > size_max:
+        raise UsageError(f"the name of an election may have at most {size_max} bytes; got {size}")
+    return _LOCK_PREFIX + election
 
 
 class Election(_ElectionBase[Lock]):

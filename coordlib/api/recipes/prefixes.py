@@ -33,6 +33,7 @@ __all__ = [
     "KeyPrefix",
     "Observer",
     "WatchCache",
+    "undo_write",
     "unique_name",
 ]
 
@@ -131,16 +132,15 @@ class EphemeralKey:
 
     def withdrawal(self) -> Withdrawal:
         """A request that removes the item in the background."""
-        return Withdrawal(self.request, partial(_undo, self._prefix, self._item, self._value))
+        return Withdrawal(self.request, partial(undo_write, self._prefix.place(self._item), self._value))
 
 
-def _undo(prefix: KeyPrefix, item: str, value: bytes, sequence: int) -> bytes:
+def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes:
+    """Return a command that removes a key if it has `value`, and otherwise cancels the request that would write it."""
     # A release makes the cluster refuse the request that it names, if that has not arrived yet. It needs no lock for this.
-    refuse = Locks.give_back.part(prefix.map, sequence)
-    remove = Maps.delete_key.part(*prefix.place(item))
-    return Transactions.decide.encode(
-        b"", conditions=[prefix.has(item, value)], writes=[remove], otherwise=[refuse]
-    )
+    refuse = Locks.give_back.part(place[0], sequence)
+    is_written, remove = Maps.key_equals.part(*place, value), Maps.delete_key.part(*place)
+    return Transactions.decide.encode(b"", conditions=[is_written], writes=[remove], otherwise=[refuse])
 
 
 class WatchCache:

@@ -46,8 +46,7 @@ class Snapshots:
         The data of a snapshot.
 
         Raises:
-            UsageError: The state cannot be stored, or would not come back exactly.
-            QuotaExceeded: It is too large.
+            UsageError: The state cannot be stored, is too large, or would not come back exactly.
         """
         state = self._codec.encode(aggregate)
         orders: list[list[int]] = []

@@ -391,6 +391,8 @@ class Stream(_StreamBase):
         """
         Append an event or a list of events: all of them or none. Returns where the last one is.
 
+        One append may have 4,096 events of up to 1 MiB each, and 4 MiB in total. Anything larger raises `UsageError`.
+
         In a transaction, the position is 0, because it is not known before the commit; and so is the version, unless one was
         expected.
 

@@ -28,7 +28,6 @@ from coordlib.errors import (
     CallTimeout,
     CoordError,
     Overloaded,
-    QuotaExceeded,
     RemoteProtocolError,
     ServiceUnreachable,
     UsageError,
@@ -36,6 +35,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.node.common.effects import Effects, InboundCall, Source
 from coordlib.ops.request import Request
+from coordlib.quotas import too_large
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
 
 __all__ = ["CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
@@ -283,11 +283,8 @@ class Calls(_Numbered):
         """Take a call with a target. It ends in the effects, at its deadline at the latest."""
         self.counters["calls"] += 1
         if len(call.body) > BODY_SIZE_BYTES_MAX:
-            limit = "call_size_bytes_max"
-            message = (
-                f"the call has {len(call.body)} bytes, {limit} is {BODY_SIZE_BYTES_MAX}; nothing was sent"
-            )
-            self._end(call, None, QuotaExceeded(message, limit=limit))
+            error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
+            self._end(call, None, error)
         elif len(self._pending) >= self._pending_max:
             message = (
                 f"{self._pending_max} calls of this process already wait for answers; back off and retry"

@@ -22,7 +22,7 @@ def test_reads_see_all_earlier_writes_of_every_node(trio: Trio) -> None:
             handle.map("m")["writer"] = writer
             assert [other.map("m")["writer"] for other in handles.values()] == [writer] * 4
         with client.lock("a") as grant:
-            assert trio.nodes["n1"].lock("a").info() == ("visitor", grant.token, 0)
+            assert trio.nodes["n1"].lock("a").info() == ("visitor", grant.token, 0, "holding")
             assert trio.nodes["n2"].lock("a").acquire(timeout=0) is None
 
 

@@ -38,7 +38,7 @@ def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None
         assert not grant.lost
         grant.ensure_held()
         assert lock.locked()
-        assert lock.info() == (LOCAL_OWNER, grant.token, 0)
+        assert lock.info() == (LOCAL_OWNER, grant.token, 0, "holding")
     assert grant.state == GrantState.RELEASED
     assert grant.remaining() == 0
     with pytest.raises(coordlib.LockLost):
@@ -222,7 +222,7 @@ def test_invalid_timeouts_are_refused_before_anything_is_sent(cluster: coordlib.
 def test_invalid_names_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
     """A name is text, not empty and not too long."""
     for name in [["a"], "", None, 5, "x" * 5000]:
-        with pytest.raises((coordlib.UsageError, coordlib.QuotaExceeded)):
+        with pytest.raises(coordlib.UsageError):
             cluster.lock(name).acquire(timeout=0)  # type: ignore[arg-type]  # that is the point
 
 

@@ -110,7 +110,7 @@ def test_invalid_batches_are_refused_before_they_are_sent(cluster: coordlib.Clus
     with pytest.raises(UsageError, match="map"):
         cluster.compare(Equals("stock", "a", 1))  # type: ignore[arg-type]
     many = [Put(stock, number, 1) for number in range(5000)]
-    with pytest.raises(QuotaExceeded, match="tx_writes_max"):
+    with pytest.raises(UsageError, match="tx_writes_max"):
         cluster.compare().then(*many).commit()
     with cluster.transaction(), pytest.raises(UsageError, match="transaction"):
         cluster.compare().then(Put(stock, "a", 1)).commit()

@@ -251,7 +251,7 @@ def test_keys_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
 def test_too_large_keys_and_values_are_refused(cluster: coordlib.Cluster) -> None:
     """The error names the limit. The map still works."""
     ours = cluster.map("m")
-    too_large = (coordlib.UsageError, coordlib.QuotaExceeded)
+    too_large = coordlib.UsageError
     with pytest.raises(too_large, match="1048576"):
         ours["k"] = b"x" * (1024 * 1024 + 64)
     with pytest.raises(too_large, match="4096"):

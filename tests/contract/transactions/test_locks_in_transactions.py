@@ -280,7 +280,10 @@ def test_a_lock_passes_on_only_when_every_branch_has_finished(cluster: coordlib.
             if way == "acquired":
                 lock.release()
         until(lambda: states(cluster) == ["finishing"])
-        assert lock.acquire(False) is None
+        assert lock.acquire(False) is None and lock.info().state == "finishing"
+        explanation = "held by this process in a transaction that is still finishing"
+        with pytest.raises(coordlib.LockTimeout, match=explanation), cluster.lock("a", timeout=0):
+            pass
     finally:
         slow.may_commit.set()
     with lock:

@@ -67,6 +67,17 @@ async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coor
         assert first is second
 
 
+def test_a_transaction_that_is_too_large_is_the_callers_mistake(cluster: coordlib.Cluster) -> None:
+    files = cluster.map("files")
+    with (
+        pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"),
+        cluster.transaction(timeout=60),
+    ):
+        for number in range(5):
+            files[number] = bytes(1_000_000)
+    assert not files
+
+
 async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
     """Several tasks of one transaction read at one revision, or get a conflict."""
     stock, other = cluster.map("stock"), cluster.map("other")

@@ -14,7 +14,6 @@ from coordlib.cbor import encode
 from coordlib.errors import (
     IndeterminateError,
     KeyExists,
-    QuotaExceeded,
     RemoteProtocolError,
     UsageError,
 )
@@ -110,9 +109,10 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Maps.changes: Maps.changes.encode(b"m\xffn", 3, b"k", b"l", 1, 9),
     Maps.past_size: Maps.past_size.encode(b"m", 5),
     Maps.versions: Maps.versions.encode(b"m", b"k", 5),
+    Maps.ttl: Maps.ttl.encode(b"map", b"key"),
     Locks.info: Locks.info.encode(b"lock"),
     Locks.contenders: Locks.contenders.encode(b"lock"),
-    Locks.is_taken: Locks.is_taken.encode([b"lock"], 2),
+    Locks.obstacle: Locks.obstacle.encode([b"lock"], 2),
     Locks.pinning: Locks.pinning.encode(["db"]),
     Locks.listing: Locks.listing.encode(),
     Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
@@ -278,14 +278,14 @@ def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(
     """A limit allows its own value, and the error names the limit."""
     limits = Limits()._replace(**{limit: 150})
     commands.decode_command(make(150), limits)
-    with pytest.raises(QuotaExceeded) as caught:
+    with pytest.raises(UsageError) as caught:
         commands.decode_command(make(151), limits)
     assert (limit, 150, 151) == (caught.value.limit, caught.value.maximum, caught.value.wanted)
 
 
 def test_an_entry_too_large_is_refused_before_it_is_decoded() -> None:
     """The size of an entry is checked before its content is decoded."""
-    with pytest.raises(QuotaExceeded) as caught:
+    with pytest.raises(UsageError) as caught:
         commands.decode_command(b"\xff" * 101, Limits(entry_size_bytes_max=100))
     assert caught.value.limit == "entry_size_bytes_max"
 

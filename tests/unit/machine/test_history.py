@@ -9,8 +9,8 @@ import pytest
 
 from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
 from coordlib.machine import history
-from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX
-from coordlib.machine.maps import NAME_SEPARATOR, Maps, split_page
+from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX, split_page
+from coordlib.machine.maps import NAME_SEPARATOR, Maps
 from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
 from tests.unit.machine.driver import Driver, ready, restore, snapshot

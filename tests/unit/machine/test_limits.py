@@ -90,6 +90,12 @@ REFUSED: list[tuple[str, int, Needs]] = [
 ]
 
 
+OF_ONE_REQUEST = re.compile(
+    "(name|key|value|entry)_size|update_|append_|ids_window|tx_(participants|conditions|writes)"
+)
+"""No retry can get a request past these limits, so exceeding one is the caller's mistake."""
+
+
 @pytest.mark.parametrize(("limit", "value", "needs"), REFUSED)
 def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: int, needs: Needs) -> None:
     """A request over a limit is refused before append and when applied, by the limit's name and numbers."""
@@ -101,7 +107,7 @@ def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: in
     *allowed, refused = needs(value + 1)
     for command in allowed:
         driver.run(session, command)
-    error = driver.refusal(session, refused, QuotaExceeded)
+    error = driver.refusal(session, refused, UsageError if OF_ONE_REQUEST.match(limit) else QuotaExceeded)
     assert (error.limit, error.maximum, error.wanted) == (limit, value, value + 1)
     driver.machine.check_invariants()
 

@@ -100,7 +100,7 @@ def test_a_lock_is_taken_if_a_new_acquisition_would_be_refused(
     driver = Driver()
     for command in commands:
         driver.run(driver.open(), command)
-    assert driver.ask(Locks.is_taken.encode([b"a"], permits)) == [expected]
+    assert (driver.ask(Locks.obstacle.encode([b"a"], permits)) != [None]) == expected
     is_granted, *_ = driver.run(driver.open(), Locks.claim.encode([b"a"], False, permits))
     assert is_granted != expected
 

@@ -261,11 +261,13 @@ def test_locks_are_listed_page_by_page() -> None:
         rows += page
         after = page[-1][0]
     assert sorted(names) == sorted(row[0] for row in rows)
-    assert [[names[3], first, "one", 4, 1000, 1]] == [row for row in rows if row[0] == names[3]]
-    assert [[first, "one", 4, 1000], [[second, "two"]], 1] == driver.ask(Locks.info.encode(names[3]))
+    assert [[names[3], first, "one", 4, 1000, "holding", 1]] == [row for row in rows if row[0] == names[3]]
+    assert [[first, "one", 4, 1000, "holding"], [[second, "two"]], 1] == driver.ask(
+        Locks.info.encode(names[3])
+    )
     driver.run(second, Locks.claim.encode([b"has only a waiter", names[3]]))
     driver.run(second, Locks.acquire.encode(b"held"))
     assert driver.ask(Locks.listing.encode(None, 1)) == [
-        [[b"held", second, "two", 26, 1000, 0]],
+        [[b"held", second, "two", 26, 1000, "holding", 0]],
         True,
     ]

@@ -15,7 +15,6 @@ from coordlib.errors import (
     CallTimeout,
     ClusterClosed,
     Overloaded,
-    QuotaExceeded,
     ServiceUnreachable,
     UsageError,
 )
@@ -484,7 +483,7 @@ def test_every_queue_is_limited() -> None:
     bench.pass_time(500)  # unanswered calls are removed at their deadlines
     bench.hear("n3", RoutedCall(4, ME, 44, 500, b""))
     assert len(bench.arrived()) == 1
-    assert isinstance(bench.call(OTHER, bytes(BODY_SIZE_BYTES_MAX + 1)).error, QuotaExceeded)
+    assert isinstance(bench.call(OTHER, bytes(BODY_SIZE_BYTES_MAX + 1)).error, UsageError)
 
 
 def test_deadlines_of_ended_calls_are_removed() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.config import Timing, Tuning
-from coordlib.errors import CoordError, LockTimeout, Overloaded, QuotaExceeded, SessionExpired, UsageError
+from coordlib.errors import CoordError, LockTimeout, Overloaded, SessionExpired, UsageError
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -436,7 +436,7 @@ def test_a_command_that_is_too_large_for_every_member_is_answered_with_its_outco
     asked = leader.ask(RequestKind.COMMAND, put(b"large"), session=leader.open(), sequence=1)
     reply = leader.replies()[asked]
     assert reply.status == ReplyStatus.OK
-    assert isinstance(commands.error_reply(reply.body), QuotaExceeded)
+    assert isinstance(commands.error_reply(reply.body), UsageError)
 
 
 def test_garbage_is_an_answer_and_not_an_exception() -> None:

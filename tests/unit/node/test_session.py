@@ -17,6 +17,7 @@ from coordlib.errors import (
     Overloaded,
     QuotaExceeded,
     SessionExpired,
+    UsageError,
 )
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
@@ -415,12 +416,12 @@ def test_no_request_is_taken_after_a_close(client: Client, is_detached: bool) ->
 
 
 def test_a_too_large_request_is_refused_before_it_is_sent(client: Client) -> None:
-    """A request above `BODY_SIZE_BYTES_MAX` raises `QuotaExceeded`, and one of exactly this size is sent."""
+    """A request above `BODY_SIZE_BYTES_MAX` raises `UsageError`, and one of exactly this size is sent."""
     fits = Request(RequestKind.COMMAND, b"x" * BODY_SIZE_BYTES_MAX, client.now + 1000)
     large = Request(RequestKind.COMMAND, b"x" * (BODY_SIZE_BYTES_MAX + 1), client.now + 1000)
     for call in (fits, large):
         client.session.submit(call, client.now)
-    assert isinstance(large.error, QuotaExceeded)
+    assert isinstance(large.error, UsageError)
     assert "entry_size_bytes_max" in str(large.error)
     assert client.session.completed == [large]
     assert [len(request.body) for request in client.flush()] == [BODY_SIZE_BYTES_MAX]

@@ -1,0 +1,197 @@
+"""
+Leases: exclusive claims that outlive the process that acquired them.
+
+A lease is one entry with a ttl in the map "coordlib.lease". The entry's key is the name of the lease, and its value is the
+random key of the current holder. Acquiring inserts the entry, and the revision of that write is the fencing token. Extending
+and releasing compare the value in the same log entry, so a stale key cannot affect a later holder.
+
+Source: the same scheme as Redis's `SET name key NX PX ttl`, with the tokens of Kleppmann, "How to do distributed locking".
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, NamedTuple
+
+from coordlib.api.core.base import Node, Token
+from coordlib.api.core.codec import encode_key, encode_name, encode_value
+from coordlib.api.core.routing import shard_for
+from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
+from coordlib.api.recipes.prefixes import undo_write, unique_name
+from coordlib.errors import DefiniteError, KeyExists, StaleGrant, UsageError
+from coordlib.machine import commands
+from coordlib.machine.maps import Maps
+from coordlib.ops.request import OpGen, Request, Withdrawal
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncLease", "Lease", "LeaseGrant"]
+
+_MAP: Final = "coordlib.lease"
+
+
+class LeaseGrant(NamedTuple):
+    """
+    The result of acquiring a lease.
+
+    Attributes:
+        key: A string of 24 ASCII characters. Any process that has it can extend or release the lease.
+        token: The fencing token, which is greater than that of every earlier acquisition of this lease.
+    """
+
+    key: str
+    token: Token
+
+
+class _LeaseBase:
+    """The operations of `Lease` and `AsyncLease`. They use the map directly, so they never join a transaction."""
+
+    def __init__(self, node: Node, name: str) -> None:
+        self.name = encode_name(name, "lease").decode()
+        self._node = shard_for(node, _MAP)
+        self._map = ReplicatedMap(self._node, _MAP.encode())
+        self._entry = encode_key(self.name)
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    def _acquire_gen(self, key: str, ttl: float) -> OpGen[LeaseGrant | None]:
+        node, place, value = self._node, (self._map.name, self._entry), encode_value(key)
+        body = Maps.put_expiring.encode(*place, value, self._ttl_ms(ttl), False, is_new=True)
+        request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
+        try:
+            (revision,) = commands.decode_reply((yield request))
+        except KeyExists:
+            return None
+        except DefiniteError:
+            raise
+        except BaseException:
+            # The lease may have been granted, but the caller will never have its key.
+            node.submit(Withdrawal(request, partial(undo_write, place, value)))
+            raise
+        return LeaseGrant(key, Token(revision))
+
+    def _extend_gen(self, key: str, ttl: float) -> OpGen[None]:
+        value = _encode_lease_key(key)
+        if not (yield from self._map.compare_and_set_gen(self._entry, value, value, None, self._ttl_ms(ttl))):
+            raise self._stale()
+
+    def _release_gen(self, key: str) -> OpGen[None]:
+        if not (
+            yield from self._map.compare_and_set_gen(self._entry, _encode_lease_key(key), None, None, None)
+        ):
+            raise self._stale()
+
+    def _remaining_gen(self, key: str | None) -> OpGen[float | None]:
+        expected = None if key is None else _encode_lease_key(key)
+        is_held, seconds = yield from self._map.ttl_gen(self._entry, expected)
+        if key is not None and not is_held:
+            raise self._stale()
+        return seconds
+
+    def _ttl_ms(self, ttl: float) -> int:
+        ttl_ms = encode_ttl(self._node, ttl)
+        if ttl_ms is None:
+            raise UsageError(
+                "a lease needs a ttl in seconds, because nothing else would end it if its holder dies"
+            )
+        return ttl_ms
+
+    def _stale(self) -> StaleGrant:
+        return StaleGrant(
+            f"this key does not hold lease {self.name!r}, so nothing was changed. The lease has expired or was released, "
+            "and another process may hold it now",
+            lease=self.name,
+        )
+
+
+def _encode_lease_key(key: str) -> bytes:
+    if not isinstance(key, str):
+        raise UsageError(f"the key of a lease is the str in `acquire(...).key`; got {key!r:.80}")
+    return encode_value(str(key))
+
+
+class Lease(_LeaseBase):
+    """
+    An exclusive claim on a name, which one process can acquire and another can release.
+
+    ```python
+    if grant := cluster.lease("rebuild-index").acquire(ttl=600):
+        rebuild_index.delay(grant.key)
+
+    cluster.lease("rebuild-index").release(key)  # in the worker
+    ```
+
+    Unlike a lock, a lease does not belong to a process. It survives the exit or the crash of the process that acquired it, and
+    ends only when it is released or its ttl runs out. It has no queue, and its holder is not notified when it expires. A lease
+    and a lock with the same name do not exclude each other. Its methods take effect immediately, even inside a transaction,
+    and a rollback does not undo them.
+
+    Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise `CommitTimeout`
+    or `LeadershipLost`, after which the change may or may not have happened.
+
+    .. versionadded:: 0.1
+    """
+
+    def acquire(self, *, ttl: float) -> LeaseGrant | None:
+        """
+        Acquire the lease and return its key and token, or return None without waiting if it is held.
+
+        If the outcome is unknown or the call is interrupted, the lease is released again in the background. If even that
+        fails, it expires after `ttl`.
+
+        Args:
+            ttl: The number of seconds after which the lease expires, up to 30 years. It never expires earlier, but may
+                last longer in the same way as a key in a map: see `Map.put`.
+        """
+        return self._node.run(self._acquire_gen(unique_name(), ttl))
+
+    def extend(self, key: str, *, ttl: float) -> None:
+        """
+        Make the lease expire `ttl` seconds from now, instead of at its current deadline. The key and the token stay the same.
+
+        Raises:
+            StaleGrant: `key` does not hold the lease. Nothing was changed.
+        """
+        self._node.run(self._extend_gen(key, ttl))
+
+    def release(self, key: str) -> None:
+        """
+        Release the lease, so that it can be acquired again.
+
+        Raises:
+            StaleGrant: `key` does not hold the lease, because it has expired or was already released. Nothing was changed.
+        """
+        self._node.run(self._release_gen(key))
+
+    def remaining(self, key: str | None = None) -> float | None:
+        """
+        Return the number of seconds until the lease expires, or None if it is free.
+
+        Raises:
+            StaleGrant: `key` was given and does not hold the lease.
+        """
+        return self._node.run(self._remaining_gen(key))
+
+
+class AsyncLease(_LeaseBase):
+    """
+    A `Lease` for asyncio. Its keys are interchangeable with those of `Lease`.
+
+    .. versionadded:: 0.1
+    """
+
+    async def acquire(self, *, ttl: float) -> LeaseGrant | None:
+        """Acquire the lease, or return None if it is held. See `Lease.acquire`."""
+        return await self._node.arun(self._acquire_gen(unique_name(), ttl))
+
+    async def extend(self, key: str, *, ttl: float) -> None:
+        """Make the lease expire `ttl` seconds from now. See `Lease.extend`."""
+        await self._node.arun(self._extend_gen(key, ttl))
+
+    async def release(self, key: str) -> None:
+        """Release the lease. See `Lease.release`."""
+        await self._node.arun(self._release_gen(key))
+
+    async def remaining(self, key: str | None = None) -> float | None:
+        """Return the number of seconds until the lease expires, or None if it is free. See `Lease.remaining`."""
+        return await self._node.arun(self._remaining_gen(key))

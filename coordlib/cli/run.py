@@ -1,0 +1,144 @@
+"""`coordlib locks run`: run a command while holding a lock, like flock(1)."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from types import FrameType
+from typing import Final
+
+from coordlib import system
+from coordlib.api.locks.grants import Grant
+from coordlib.cli.client import Client
+from coordlib.config import milliseconds
+from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
+
+__all__ = ["run"]
+
+# 124 to 127 mean the same as in timeout(1).
+EXIT_LOCK_LOST: Final = 123
+EXIT_TIMED_OUT: Final = 124
+EXIT_FAILED: Final = 125
+EXIT_NOT_EXECUTABLE: Final = 126
+EXIT_NOT_FOUND: Final = 127
+
+POLL_SECONDS: Final = 0.02
+
+
+def run(arguments: argparse.Namespace) -> int:
+    try:
+        return _run(arguments)
+    except LockTimeout as error:
+        return 0 if arguments.skip else _fail(error, EXIT_TIMED_OUT)
+    except LockLost as error:
+        return _fail(error, EXIT_LOCK_LOST)
+    except CoordError as error:
+        return _fail(error, EXIT_FAILED)
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    if not getattr(arguments, "argv", None):
+        raise UsageError("the command is missing: write `coordlib locks run NAME -- COMMAND`")
+    signals = system.stop_and_user_signals()
+    command = _Command(arguments.argv, milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000)
+    timeout = 0 if arguments.skip and arguments.wait is None else arguments.wait
+    command.forward(signals)
+    with Client(arguments) as client, client.cluster.lock(arguments.lock, timeout=timeout) as grant:
+        try:
+            command.start(grant)
+        except OSError as error:
+            status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
+            return _fail(f"cannot run {arguments.argv[0]!r}: {error.strerror}", status)
+        return command.wait(grant)
+
+
+def _fail(message: object, status: int) -> int:
+    print(f"coordlib locks run: {message}", file=sys.stderr)
+    return status
+
+
+class _Command:
+    """
+    The child process.
+
+    It gets its own process group, so that signals also reach the programs that a script has started. At a terminal it stays in
+    our group instead, because only the foreground group may read from the terminal.
+    """
+
+    _process: subprocess.Popen[bytes]
+
+    def __init__(self, argv: list[str], kill_after_seconds: float) -> None:
+        self._argv = argv
+        self._kill_after_seconds = kill_after_seconds
+        self._has_own_group = not _is_in_foreground()
+        self._has_started = False
+        self._received: list[int] = []  # signals that have not been forwarded yet
+
+    def forward(self, signals: list[int]) -> None:
+        for number in signals:
+            if signal.getsignal(number) != signal.SIG_IGN:  # the command must ignore it too, as under nohup
+                signal.signal(number, self._on_signal)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if not self._has_started:
+            raise SystemExit(128 + number)  # this withdraws the request for the lock
+        # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
+        if self._has_own_group or number not in (signal.SIGINT, signal.SIGQUIT):
+            self._received.append(number)
+
+    def start(self, grant: Grant) -> None:
+        self._has_started = True
+        self._process = subprocess.Popen(
+            self._argv,
+            env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},
+            close_fds=False,  # our own descriptors are not inheritable, so this passes on only those that we were given
+            process_group=0 if self._has_own_group else None,
+            preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509  # it takes no lock
+        )
+
+    def wait(self, grant: Grant) -> int:
+        """Return the command's exit status as a shell reports it. If the lock is lost, stop the command and raise."""
+        while self._process.poll() is None:
+            while self._received:
+                self._send(self._received.pop(0))
+            try:
+                grant.ensure_held()
+            except LockLost as error:
+                self._stop()
+                raise LockLost(f"the command was stopped: {error}") from error
+            time.sleep(POLL_SECONDS)
+        status = self._process.returncode
+        return status if status >= 0 else 128 - status
+
+    def _stop(self) -> None:
+        deadline = time.monotonic() + self._kill_after_seconds
+        self._send(signal.SIGTERM)
+        while self._send(0) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+        self._send(signal.SIGKILL)
+        with suppress(subprocess.TimeoutExpired):  # it is stuck in the kernel, or belongs to another user
+            self._process.wait(self._kill_after_seconds)
+
+    def _send(self, number: int) -> bool:
+        """Send a signal to the command, and return False if none of its processes is left. Signal 0 only checks that."""
+        is_running = self._process.poll() is None
+        with suppress(ProcessLookupError, PermissionError):
+            if self._has_own_group:
+                os.killpg(self._process.pid, number)
+                return True
+            self._process.send_signal(number)
+        return is_running
+
+
+def _is_in_foreground() -> bool:
+    """Return True if this process belongs to the foreground process group of a terminal."""
+    try:
+        with open("/dev/tty", "rb", buffering=0) as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False

@@ -1,0 +1,60 @@
+"""
+A Celery task that is queued or running at most once at a time, however often it is requested.
+
+    export COORDLIB_LOCAL_DIR=.coordlib CELERY_BROKER_URL=redis://localhost
+    celery --app celery_once worker
+    python celery_once.py books books films
+
+The process that queues the task acquires a lease, and the worker releases it. A lock would not do, because it is released
+when the process that took it exits.
+"""
+
+import logging
+import sys
+import time
+
+from celery import Celery
+
+import coordlib
+
+QUEUE_SECONDS = 3600
+"""How long a task may wait for a worker. If its message is lost, the next request is accepted after this time."""
+RUN_SECONDS = 600
+"""How long a task may run. If its worker is killed, the next request is accepted after this time."""
+
+app = Celery("celery_once")
+cluster = coordlib.Cluster.from_env()
+
+
+def request_rebuild(index: str) -> bool:
+    """Queue a rebuild and return True, unless one is already queued or running."""
+    lease = cluster.lease(f"rebuild-{index}")
+    grant = lease.acquire(ttl=QUEUE_SECONDS)
+    if grant is None:
+        return False
+    try:
+        rebuild.delay(index, grant.key)
+    except BaseException:
+        lease.release(grant.key)
+        raise
+    return True
+
+
+@app.task(name="rebuild", time_limit=RUN_SECONDS)  # type: ignore[untyped-decorator]
+def rebuild(index: str, key: str) -> None:
+    lease = cluster.lease(f"rebuild-{index}")
+    try:
+        lease.extend(key, ttl=RUN_SECONDS)
+    except coordlib.LockLost:
+        logging.warning("skipping the rebuild of %s: its lease has ended, so another may be queued", index)
+        return
+    try:
+        time.sleep(0.1)  # the actual work
+        cluster.map("rebuilds").add(index)
+    finally:
+        lease.release(key)
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        print(name, "was queued" if request_rebuild(name) else "is already queued")

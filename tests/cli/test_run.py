@@ -1,0 +1,137 @@
+"""`coordlib locks run`, as a real process with real children."""
+
+from __future__ import annotations
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from coordlib import Cluster
+from tests.programs import has_ended, until
+
+RUN = [sys.executable, "-m", "coordlib.cli", "locks", "run"]
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@contextmanager
+def running(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
+    """Start the wrapper without a terminal, as cron does."""
+    options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen([*RUN, *arguments], text=True, start_new_session=True, **options) as wrapper:
+        try:
+            yield wrapper
+        finally:
+            wrapper.kill()
+
+
+def line_of(wrapper: subprocess.Popen[str]) -> str:
+    assert wrapper.stdout is not None
+    return wrapper.stdout.readline().strip()
+
+
+def finish(*arguments: str) -> tuple[int, str, str]:
+    with running(*arguments) as wrapper:
+        output, errors = wrapper.communicate()
+    return wrapper.returncode, output, errors
+
+
+def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments(cluster: Cluster) -> None:
+    """It can also use coordlib itself, which rejects unknown variables."""
+    code = (
+        "import coordlib, os, sys\n"
+        "with coordlib.connect() as cluster:\n"
+        "    assert cluster.lock('a').info().token == int(os.environ['COORDLIB_LOCK_TOKEN'])\n"
+        "print(sys.argv[1:])\n"
+        "sys.exit(7)"
+    )
+    lock = cluster.lock("a")
+    assert lock.acquire()
+    with running("a", "--", sys.executable, "-c", code, "--skip", "--", "-x") as wrapper:
+        until(lambda: lock.info().waiters)
+        lock.release()
+        assert (*wrapper.communicate(), wrapper.returncode) == ("['--skip', '--', '-x']\n", "", 7)
+    assert not lock.locked()
+
+
+def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
+    with cluster.lock("a"):
+        assert finish("--skip", "a", "--", "echo", "ran") == (0, "", "")
+        status, output, errors = finish("a", "--timeout", "0.01", "--", "echo", "ran")
+        assert (status, output) == (124, "") and cluster.lock("a").info().owner in errors
+
+
+def test_failures_of_the_wrapper_have_their_own_exit_statuses(cluster: Cluster) -> None:
+    assert finish("a", "--", "no-such-program")[0] == 127
+    assert finish("a")[0] == finish("a" * 300, "--", "true")[0] == 125
+    assert not cluster.lock("a").locked()
+
+
+def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.close()
+    monkeypatch.setenv("COORDLIB_START_TIMEOUT", "0.2")
+    assert finish("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
+
+
+def test_a_signal_is_forwarded_and_the_lock_is_held_until_the_command_exits(cluster: Cluster) -> None:
+    script = "trap 'echo cleaning up; read line; exit 9' TERM; echo ready; sleep 1000 & wait"
+    with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
+        assert line_of(wrapper) == "ready"
+        wrapper.terminate()
+        assert line_of(wrapper) == "cleaning up" and cluster.lock("a").locked()
+        wrapper.communicate("continue\n")
+    assert wrapper.returncode == 9 and not cluster.lock("a").locked()
+
+
+def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> None:
+    lock = cluster.lock("a")
+    with lock, running("a", "--", "echo", "ran") as wrapper:
+        until(lambda: lock.info().waiters)
+        wrapper.terminate()
+        assert (wrapper.communicate()[0], wrapper.returncode) == ("", 128 + signal.SIGTERM)
+        assert lock.info().waiters == 0
+
+
+def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigterm(cluster: Cluster) -> None:
+    script = "(trap '' TERM; echo ready; exec sleep 1000) & wait"
+    with running("--kill-after", "0.1", "a", "--", "sh", "-c", script) as wrapper:
+        assert line_of(wrapper)
+        cluster.lock("a").break_()
+        _, errors = wrapper.communicate()  # this returns only when no process has the pipes open any more
+    assert wrapper.returncode == 123 and "the command was stopped" in errors
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can kill a child when its parent dies")
+def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
+    with running("a", "--", "sh", "-c", "echo $$; exec sleep 1000") as wrapper:
+        child = int(line_of(wrapper))
+        wrapper.kill()
+        until(lambda: has_ended(child))
+
+
+def test_at_a_terminal_the_command_can_read_and_gets_ctrl_c() -> None:
+    primary, terminal = pty.openpty()
+    login = "import os, sys; os.login_tty(0); os.execv(sys.argv[1], sys.argv[1:])"
+    command = [
+        sys.executable,
+        "-c",
+        login,
+        *RUN,
+        "a",
+        "--",
+        "sh",
+        "-c",
+        "read word; echo got-$word; exec sleep 1000",
+    ]
+    with subprocess.Popen(command, stdin=terminal) as wrapper, open(primary, "r+b", buffering=0) as user:
+        os.close(terminal)
+        user.write(b"it\n")
+        assert any(b"got-it" in line for line in user)
+        user.write(b"\x03")
+        assert wrapper.wait() == 128 + signal.SIGINT

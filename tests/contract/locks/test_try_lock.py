@@ -1,0 +1,185 @@
+"""Skipping the work if a lock is busy, and what an error says about the holder."""
+
+from __future__ import annotations
+
+import threading
+import time
+
+import pytest
+
+import coordlib
+from coordlib.errors import CommitTimeout, LockTimeout, NoQuorum, UsageError
+from coordlib.testing import Simulation
+from tests.contract.locks.test_locks import run_simulated, wait_for_waiters
+from tests.programs import Background
+
+
+def test_a_block_gets_the_grant_of_a_free_lock_and_none_for_a_busy_one(cluster: coordlib.Cluster) -> None:
+    with cluster.try_lock("a") as grant:
+        assert grant
+        with cluster.try_lock("a") as second:
+            assert second is None
+        assert cluster.lock("a").info()[1:] == (grant.token, 0, "holding")
+    assert not cluster.lock("a").locked()
+
+
+def test_a_decorated_function_is_skipped_while_its_lock_is_busy(cluster: coordlib.Cluster) -> None:
+    @cluster.locked(lambda name: name, if_held="skip")
+    def work(name: str) -> str:
+        return f"did {name}"
+
+    with cluster.lock("a"):
+        assert [work("a"), work("b")] == [None, "did b"]
+    assert work("a") == "did a"
+
+
+def test_a_timeout_inside_the_function_is_not_taken_for_a_skip(cluster: coordlib.Cluster) -> None:
+    @cluster.locked("a", if_held="skip")
+    def work() -> None:
+        raise LockTimeout("another lock was busy")
+
+    with pytest.raises(LockTimeout):
+        work()
+    assert not cluster.lock("a").locked()
+
+
+def test_a_lost_lock_is_reported_at_the_end_of_the_block(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(coordlib.LockLost), cluster.try_lock("a"):
+        cluster.lock("a").break_()
+
+
+def test_a_transaction_keeps_a_lock_that_it_has_tried(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction(timeout=60):
+        with cluster.try_lock("a") as grant:
+            assert grant
+        assert cluster.lock("a").locked()
+    assert not cluster.lock("a").locked()
+
+
+def test_mistakes_that_would_run_the_work_without_the_lock_are_refused() -> None:
+    with coordlib.local() as cluster:
+        attempt = cluster.try_lock("a")
+        with pytest.raises(UsageError, match="until it is entered"):
+            bool(attempt)
+        with attempt as grant:
+            with pytest.raises(UsageError, match="only one block"), attempt:
+                pass
+            assert grant and grant.state == "held"
+        with pytest.raises(UsageError, match="'wait' or 'skip'"):
+            cluster.locked("a", if_held="ignore")  # type: ignore[call-overload]
+
+
+def test_with_a_timeout_it_waits_before_it_skips() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        assert cluster.lock("a", ttl=10).acquire()
+        with cluster.try_lock("a", timeout=6) as grant:
+            assert grant is None
+        assert cluster.locked("a", if_held="skip", timeout=6)(lambda: "ran")() == "ran"
+
+    run_simulated(main)
+
+
+@pytest.mark.parametrize("timeout", [0, 3])
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_an_unreachable_cluster_never_looks_like_a_busy_lock(timeout: int, is_busy: bool) -> None:
+    """The connection is cut before the request or, if the lock is busy, while the caller waits in the queue."""
+
+    def main(cluster: coordlib.Cluster) -> None:
+        if is_busy:
+            assert cluster.lock("a").acquire()
+        sim.after(1 if is_busy and timeout else 0, lambda: sim.isolate("worker"))
+        time.sleep(0.1)
+        with (
+            pytest.raises((NoQuorum, CommitTimeout, coordlib.SessionExpired)),
+            cluster.try_lock("a", timeout=timeout),
+        ):
+            pass
+
+    with Simulation(1, members=3, session_ttl=100) as sim:
+        worker = sim.start("worker", main)
+        sim.run_until(lambda: worker.is_done, seconds=100)
+
+
+def test_the_lock_stays_busy_through_a_failover_and_becomes_free_when_its_holder_is_killed() -> None:
+    def hold(cluster: coordlib.Cluster) -> None:
+        with cluster.try_lock("a") as grant:
+            assert grant
+            seen.append("held")
+            time.sleep(1000)
+
+    def poll(cluster: coordlib.Cluster) -> None:
+        while seen[-1] != "free":
+            with cluster.try_lock("a") as grant:
+                seen.append("free" if grant else "busy")
+            time.sleep(0.5)
+
+    seen: list[str] = []
+    with Simulation(1, members=3) as sim:
+        sim.start("holder", hold)
+        sim.run_until(lambda: bool(seen), seconds=30)
+        poller = sim.start("poller", poll)
+        assert sim.leader
+        sim.crash(sim.leader)
+        sim.run(30)
+        assert set(seen) == {"held", "busy"}
+        sim.kill("holder")
+        sim.run_until(lambda: poller.is_done, seconds=30)
+
+
+# --- what a timeout says ----------------------------------------------------------------------------------
+
+
+def refusal(lock: coordlib.Lock) -> str:
+    with pytest.raises(LockTimeout) as caught, lock:
+        pass
+    return str(caught.value)
+
+
+def test_a_timeout_names_the_holder_in_this_process(cluster: coordlib.Cluster) -> None:
+    holder = f"is held by this process .(thread|task) '{threading.current_thread().name}'"
+    with cluster.lock("a"):
+        for timeout in (0, 0.01):
+            with pytest.raises(LockTimeout, match=holder), cluster.lock("a", timeout=timeout):
+                pass
+
+
+def test_a_timeout_names_a_waiter_that_came_first(cluster: coordlib.Cluster) -> None:
+    lock = cluster.rwlock("a", timeout=0)
+    with lock.read():
+        writer = Background(lambda: lock.write().acquire(timeout=60))
+        wait_for_waiters(lock.write(), 1)
+        assert "is reserved for this process" in refusal(lock.read())
+    assert writer.result()
+
+
+def test_a_timeout_names_the_busy_lock_of_a_multilock_and_follows_its_holder_to_the_end() -> None:
+    def hold(cluster: coordlib.Cluster) -> None:
+        with cluster.lock("b", delay=30):
+            time.sleep(1000)
+
+    def ask(cluster: coordlib.Cluster) -> None:
+        lock = cluster.multilock(["a", "b"], timeout=0)
+        assert f"Lock 'b' is held by {cluster.lock('b').info().owner!r}" in refusal(lock)
+        sim.after(0, lambda: sim.kill("holder"))
+        time.sleep(10)
+        assert "whose session has ended, and passes on when its delay is over" in refusal(lock)
+        assert cluster.lock("b").info().state == "delayed"
+
+    with Simulation(1, members=1, session_ttl=2) as sim:
+        sim.start("holder", hold)
+        sim.run(5)
+        asker = sim.start("asker", ask)
+        sim.run_until(lambda: asker.is_done, seconds=60)
+
+
+@pytest.mark.sends_nothing
+def test_a_name_that_is_too_long_is_the_callers_mistake(cluster: coordlib.Cluster) -> None:
+    for make in (cluster.lock, cluster.try_lock, cluster.locked, cluster.rlock, cluster.lease, cluster.map):
+        make("é" * 127 + "x")
+        with pytest.raises(UsageError, match="is 255") as caught:
+            make("é" * 128)
+        assert not isinstance(caught.value, coordlib.DefiniteError)
+    for elect in (cluster.election, cluster.leader_only):
+        elect("x" * 237)
+        with pytest.raises(UsageError, match="election may have at most 237 bytes"):
+            elect("x" * 238)
