@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.core.base import ask_gen
-from coordlib.cli.settings import client_settings
+from coordlib.cli.settings import client_settings, local_member_arguments
 from coordlib.ops.request import Destination
 from coordlib.wire.messages import RequestKind
 
@@ -24,8 +24,12 @@ class Client:
     """Attaches to the cluster that the command's arguments name, while in a `with` block."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
-        settings = client_settings(arguments, f"{arguments.command}-{os.getpid()}")
-        self.cluster = Cluster._client(settings)
+        if (member := local_member_arguments(arguments)) is not None:
+            self.cluster = Cluster(
+                **member
+            )  # as in `connect`, because no other process may be running that member
+        else:
+            self.cluster = Cluster._client(client_settings(arguments, f"{arguments.command}-{os.getpid()}"))
         self._node = self.cluster._node
 
     def __enter__(self) -> Self:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import shlex
 
 from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.lock import Lock
@@ -20,22 +21,29 @@ def run(arguments: argparse.Namespace) -> int:
     with Client(arguments) as client:
         if action == "break":
             was_held = _lock(client, name).break_(force=arguments.force)
-            text = f"lock {name!r} was taken from its holders" if was_held else f"lock {name!r} was not held"
-            election = f"coordlib.election.{name}"
-            if not was_held and any(row["lock"] == election for row in _list(client)):
-                text += f". To depose the leader of the election {name!r}, break {election!r}"
+            text = f"lock {name!r} was taken from its holders" if was_held else _not_held(client, name)
             print(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
             return 0
         rows = (
             _list(client) if name is None else [each._asdict() for each in _lock(client, name).contenders()]
         )
-    if arguments.json:
-        print(json.dumps(rows))
-    elif not rows:
-        print("no lock is held" if name is None else f"lock {name!r} is not held")
-    else:
-        print("\n".join(format_table([list(rows[0]), *(list(row.values()) for row in rows)])))
+        if arguments.json:
+            print(json.dumps(rows))
+        elif not rows:
+            print("no lock is held" if name is None else _not_held(client, name))
+        else:
+            print("\n".join(format_table([list(rows[0]), *(list(row.values()) for row in rows)])))
     return 0
+
+
+def _not_held(client: Client, name: str) -> str:
+    """Say that a lock is free, and point out an election or a lease that may have been meant instead."""
+    text, election = f"lock {name!r} is not held", f"coordlib.election.{name}"
+    if any(row["lock"] == election for row in _list(client)):
+        text += f". To depose the leader of the election {name!r}, break {election!r}"
+    if client.cluster.lease(name).remaining() is not None:
+        text += f". A lease with this name is held: `coordlib map rm coordlib.lease {shlex.quote(name)}` releases it"
+    return text
 
 
 def _lock(client: Client, name: str) -> Lock:

@@ -14,7 +14,7 @@ from coordlib.settings import SETTINGS, convert, load_client, load_member, make_
 if TYPE_CHECKING:
     from coordlib.node.process.move import StoredCluster
 
-__all__ = ["client_settings", "member_arguments", "stored_cluster"]
+__all__ = ["client_settings", "local_member_arguments", "member_arguments", "stored_cluster"]
 
 
 def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -35,11 +35,7 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
         ConfigError: A setting is missing, unknown or wrong.
         StartError: The log is in etcd, and no member runs.
     """
-    given = _options(arguments)
-    if "timeout" in arguments:
-        seconds = milliseconds(arguments.timeout, "--timeout", low=100, high=600_000) / 1000
-        given |= {"start_timeout": seconds, "request_timeout": seconds}
-    values = load_client(given, arguments.config)
+    values = load_client(_client_options(arguments), arguments.config)
     if values.get("log") and "endpoints" not in values:
         with stored_cluster(values["log"], values["cluster"], values.get("secret")) as stored:
             values["endpoints"] = stored.endpoints()
@@ -50,11 +46,26 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     return make_client_settings(values, name)
 
 
+def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | None:
+    """Return the keyword arguments of `Cluster` if the settings name a `local_dir`, and otherwise None."""
+    given = _client_options(arguments)
+    return (
+        load_member(given, arguments.config) if "data_dir" in load_client(given, arguments.config) else None
+    )
+
+
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:
     with fork.importing_extra("etcd"):
         from coordlib.node.process.move import StoredCluster
 
     return closing(StoredCluster(url, cluster, secret))
+
+
+def _client_options(arguments: argparse.Namespace) -> dict[str, Any]:
+    if "timeout" not in arguments:
+        return _options(arguments)
+    seconds = milliseconds(arguments.timeout, "--timeout", low=100, high=600_000) / 1000
+    return _options(arguments) | {"start_timeout": seconds, "request_timeout": seconds}
 
 
 def _options(arguments: argparse.Namespace) -> dict[str, Any]:

@@ -176,6 +176,19 @@ def test_locks_shows_and_breaks_a_lock(cluster: Cluster, cli: CommandLine) -> No
     assert grant and grant.lost and not cluster.lock("report").locked()
 
 
+def test_a_lease_can_be_released_with_the_command_that_break_suggests(
+    cluster: Cluster, cli: CommandLine
+) -> None:
+    assert cluster.lease("nightly report").acquire(ttl=600)
+    cli(cli("locks break 'nightly report'").split("`")[1].removeprefix("coordlib "))
+    assert cluster.lease("nightly report").remaining() is None
+
+
+def test_a_command_starts_the_member_of_a_local_directory(cli: CommandLine, tmp_path: Path) -> None:
+    cli.set(local_dir=tmp_path)
+    assert cli("locks --timeout 60") == "no lock is held"
+
+
 def test_break_names_the_lock_of_an_election(cluster: Cluster, cli: CommandLine) -> None:
     with cluster.election("indexer"):
         assert "break 'coordlib.election.indexer'" in cli("locks break indexer")
