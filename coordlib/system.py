@@ -54,6 +54,7 @@ __all__ = [
     "open_files_max",
     "open_poll",
     "open_selector",
+    "process_tree",
     "raise_limit",
     "read_byte_count",
     "short_socket_path",
@@ -604,6 +605,22 @@ def dying_with_this_process() -> Callable[[], None] | None:
             os._exit(1)
 
     return die_with_parent
+
+
+def process_tree(roots: set[int]) -> set[int]:
+    """Return those of `roots` that are still running and, on Linux, all their descendants."""
+    if not roots or sys.platform != "linux":
+        return {pid for pid in roots if not is_gone(pid)}
+    parents = {}
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:
+            state, parent = file.read().rpartition(b")")[2].split()[:2]
+            if state != b"Z":
+                parents[int(name)] = int(parent)
+    tree = roots & parents.keys()
+    while children := {pid for pid, parent in parents.items() if parent in tree} - tree:
+        tree |= children
+    return tree
 
 
 def is_gone(pid: int) -> bool:

@@ -64,10 +64,9 @@ def _fail(message: object, status: int) -> int:
 
 class _Command:
     """
-    The child process.
+    The child process and the programs that it has started.
 
-    It gets its own process group, so that signals also reach the programs that a script has started. At a terminal it stays in
-    our group instead, because only the foreground group may read from the terminal.
+    They stay in our process group, so that the terminal, job control and a supervisor that kills the group treat us all alike.
     """
 
     _process: subprocess.Popen[bytes]
@@ -75,9 +74,11 @@ class _Command:
     def __init__(self, argv: list[str], kill_after_seconds: float) -> None:
         self._argv = argv
         self._kill_after_seconds = kill_after_seconds
-        self._has_own_group = not _is_in_foreground()
         self._has_started = False
         self._received: list[int] = []  # signals that have not been forwarded yet
+        self._stopping: set[int] = (
+            set()
+        )  # processes that were told to stop, which we wait for even if the child has exited
 
     def forward(self, signals: list[int]) -> None:
         for number in signals:
@@ -88,7 +89,7 @@ class _Command:
         if not self._has_started:
             raise SystemExit(128 + number)  # this withdraws the request for the lock
         # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
-        if self._has_own_group or number not in (signal.SIGINT, signal.SIGQUIT):
+        if number not in (signal.SIGINT, signal.SIGQUIT) or not _is_in_foreground():
             self._received.append(number)
 
     def start(self, grant: Grant) -> None:
@@ -97,42 +98,49 @@ class _Command:
             self._argv,
             env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},
             close_fds=False,  # our own descriptors are not inheritable, so this passes on only those that we were given
-            process_group=0 if self._has_own_group else None,
             preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509  # it takes no lock
         )
 
     def wait(self, grant: Grant) -> int:
         """Return the command's exit status as a shell reports it. If the lock is lost, stop the command and raise."""
-        while self._process.poll() is None:
+        while self._is_running():
             while self._received:
-                self._send(self._received.pop(0))
+                number = self._received.pop(0)
+                if number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+                    self._stop_with(number)
+                else:
+                    self._process.send_signal(number)
             try:
                 grant.ensure_held()
             except LockLost as error:
-                self._stop()
+                self._terminate()
                 raise LockLost(f"the command was stopped: {error}") from error
             time.sleep(POLL_SECONDS)
-        status = self._process.returncode
+        status = self._process.wait()
         return status if status >= 0 else 128 - status
 
-    def _stop(self) -> None:
-        deadline = time.monotonic() + self._kill_after_seconds
-        self._send(signal.SIGTERM)
-        while self._send(0) and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
-        self._send(signal.SIGKILL)
-        with suppress(subprocess.TimeoutExpired):  # it is stuck in the kernel, or belongs to another user
-            self._process.wait(self._kill_after_seconds)
+    def _is_running(self) -> bool:
+        has_exited = self._process.poll() is not None
+        self._stopping = system.process_tree(self._stopping)
+        return bool(self._stopping) or not has_exited
 
-    def _send(self, number: int) -> bool:
-        """Send a signal to the command, and return False if none of its processes is left. Signal 0 only checks that."""
-        is_running = self._process.poll() is None
-        with suppress(ProcessLookupError, PermissionError):
-            if self._has_own_group:
-                os.killpg(self._process.pid, number)
-                return True
-            self._process.send_signal(number)
-        return is_running
+    def _stop_with(self, number: int) -> None:
+        """Signal all of the command's processes, because a shell script does not pass a signal on."""
+        if self._process.poll() is None:
+            self._stopping.add(self._process.pid)
+        self._stopping = system.process_tree(self._stopping)
+        for pid in sorted(
+            self._stopping
+        ):  # usually parents first, so that a script does not run its next line
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, number)
+
+    def _terminate(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            self._stop_with(number)
+            deadline = time.monotonic() + self._kill_after_seconds
+            while self._is_running() and time.monotonic() < deadline:
+                time.sleep(POLL_SECONDS)
 
 
 def _is_in_foreground() -> bool:

@@ -79,14 +79,15 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
     assert finish("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
 
 
-def test_a_signal_is_forwarded_and_the_lock_is_held_until_the_command_exits(cluster: Cluster) -> None:
-    script = "trap 'echo cleaning up; read line; exit 9' TERM; echo ready; sleep 1000 & wait"
-    with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
+def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster) -> None:
+    """Here the outer shell dies immediately, while the job that it has started is still cleaning up."""
+    job = "trap 'echo cleaning up; read line; exit' TERM; sleep 1000 & echo ready; wait"
+    with running("a", "--", "sh", "-c", f'sh -c "{job}"; echo next', stdin=subprocess.PIPE) as wrapper:
         assert line_of(wrapper) == "ready"
         wrapper.terminate()
         assert line_of(wrapper) == "cleaning up" and cluster.lock("a").locked()
-        wrapper.communicate("continue\n")
-    assert wrapper.returncode == 9 and not cluster.lock("a").locked()
+        assert wrapper.communicate("continue\n")[0] == ""
+    assert wrapper.returncode == 128 + signal.SIGTERM and not cluster.lock("a").locked()
 
 
 def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> None:
@@ -113,6 +114,13 @@ def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
         child = int(line_of(wrapper))
         wrapper.kill()
         until(lambda: has_ended(child))
+
+
+def test_killing_the_process_group_kills_the_whole_command() -> None:
+    with running("a", "--", "sh", "-c", "sleep 1000 & echo $!; wait") as wrapper:
+        grandchild = int(line_of(wrapper))
+        os.killpg(wrapper.pid, signal.SIGKILL)
+        until(lambda: has_ended(grandchild))
 
 
 def test_at_a_terminal_the_command_can_read_and_gets_ctrl_c() -> None:

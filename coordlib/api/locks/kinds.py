@@ -18,6 +18,7 @@ from coordlib.api.locks.lock import Acquisition, Hold, Lock, LockBase, Owner, co
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
+from coordlib.ops.request import SessionState
 
 __all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Semaphore"]
 
@@ -45,12 +46,19 @@ class _Reentrant(LockBase):
             and root_of(hold.acquisition.spec.node) is cluster
         ]
 
-    def _reenter(self, owner: Owner) -> Acquisition | None:
-        for hold in self._own_holds(owner):
-            if hold.is_open:
-                hold.acquisition.ensure_held()
-                return hold.acquisition
-        return None
+    def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
+        holds = [hold for hold in self._own_holds(owner) if hold.is_open]
+        if not holds or holds[0].acquisition.session.state is SessionState.INHERITED:
+            return None  # a forked child is not inside its parent's lock
+        may_be_pooled = isinstance(owner, threading.Thread) and owner is not threading.main_thread()
+        if may_be_pooled and not is_block and not any(hold.is_block or hold.lock is self for hold in holds):
+            # An executor's jobs share their thread's context, so the earlier acquire() may have served another request.
+            raise UsageError(
+                f"this thread has already called acquire() on another object for rlock {self.name!r}, possibly for another "
+                "job of its pool. Nest `with` blocks instead, or use cluster.lock() if the lock must outlast a job"
+            )
+        holds[0].acquisition.ensure_held()
+        return holds[0].acquisition
 
     def _may_release_for(self, caller: Owner, owner: Owner | None) -> bool:
         return False

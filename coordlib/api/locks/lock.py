@@ -735,7 +735,7 @@ class LockBase:
             self._forget_old_holds()
         try:
             self._pending[new] = None
-            if self._nests and (outer := self._reenter(owner)) is not None:
+            if self._nests and (outer := self._reenter(owner, is_block=is_block)) is not None:
                 hold.begin(outer)
             elif (keeper := _current_keeper(self._node)) is not None:
                 yield from keeper.acquire_gen(new, hold)
@@ -763,7 +763,7 @@ class LockBase:
             self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds}
         )
 
-    def _reenter(self, owner: Owner) -> Acquisition | None:
+    def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
         """Return an acquisition that the caller already has and may enter again. Only a reentrant lock has one."""
         return None
 

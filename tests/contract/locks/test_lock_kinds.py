@@ -7,6 +7,8 @@ import contextvars
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +18,7 @@ from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, entries, node_of
 from tests.contract.locks.test_locks import lose_session, run_simulated, wait_for_waiters
-from tests.programs import Background, until
+from tests.programs import Background, Program, until
 
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {
@@ -98,6 +100,30 @@ def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(
 
 
 @pytest.mark.threads_only("threading.Condition takes a plain lock")
+def test_a_reentrant_lock_does_not_admit_the_next_job_of_an_executor() -> None:
+    with coordlib.local() as cluster, ThreadPoolExecutor(1) as pool:
+        first, second = cluster.rlock("a"), cluster.rlock("a")
+        assert pool.submit(first.acquire).result()
+        with pytest.raises(coordlib.UsageError, match="another job of its pool"):
+            pool.submit(second.acquire).result()
+        pool.submit(first.release).result()
+        assert pool.submit(second.acquire).result()
+
+
+def test_a_child_that_was_forked_inside_a_reentrant_lock_waits_for_it(tmp_path: Path) -> None:
+    code = """
+with cluster.rlock("a") as outer:
+    if not os.fork():
+        with cluster.rlock("a") as grant:
+            print(grant.token > outer.token, flush=True)
+        os._exit(0)
+os.wait()
+"""
+    with Program(code, {"COORDLIB_LOCAL_DIR": str(tmp_path)}) as program:
+        assert program.line() == "True"
+        assert program.process.wait() == 0
+
+
 def test_a_condition_restores_the_blocks_of_every_reentrant_lock_object(cluster: coordlib.Cluster) -> None:
     with cluster.rlock("a"):
         with (condition := threading.Condition(cluster.rlock("a"))):  # type: ignore[arg-type]
