@@ -1,4 +1,4 @@
-"""Helpers shared by the adapters: finding the configured cluster, and shortening long names."""
+"""Helpers shared by the adapters: finding the configured cluster, failing a request, and shortening long names."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from pkgutil import resolve_name
 from typing import Final
 
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.core.scope import ScopeRole, innermost_scope
 from coordlib.errors import ConfigError
 
-__all__ = ["cluster_of", "short"]
+__all__ = ["cluster_of", "fail_request", "short"]
 
 NAME_SIZE_BYTES_MAX: Final = 200  # leaves room for a prefix
 
@@ -35,6 +36,13 @@ def cluster_of(setting: Cluster | str | None) -> Cluster:
 @cache
 def _client() -> Cluster:
     return Cluster.connect()
+
+
+def fail_request(error: Exception) -> None:
+    """Record that the handler of the current request has raised. Do nothing unless the request carries a transaction."""
+    scope = innermost_scope()
+    if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open:
+        scope.fail(error)
 
 
 def short(name: str) -> str:

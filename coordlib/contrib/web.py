@@ -8,8 +8,9 @@ from __future__ import annotations
 import itertools
 import logging
 import re
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -157,6 +158,20 @@ class ASGIMiddleware:
         self.app = app
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
+        self._is_watching = False
+
+    def _adapt_to_framework(self, scope: Message) -> AbstractContextManager[None]:
+        """Return a context manager in which the application serves a request that is part of a transaction."""
+        if "starlette" not in sys.modules:
+            return nullcontext()
+        from coordlib.contrib import starlette
+
+        if not self._is_watching:
+            self._is_watching = True
+            # After `add_middleware`, the scope has the application, and `self.app` is only its next layer.
+            starlette.watch_exception_handlers(scope.get("app"))
+            starlette.watch_exception_handlers(self.app)
+        return starlette.extra_thread()
 
     async def __call__(self, scope: Message, receive: Callable[[], Awaitable[Message]], send: Send) -> None:
         headers = scope["headers"] if scope["type"] == "http" else ()
@@ -185,7 +200,8 @@ class ASGIMiddleware:
         try:
             async with block:
                 await block.enter_async_context(transaction)
-                await self.app(scope, receive, send_with_vote)
+                with self._adapt_to_framework(scope):
+                    await self.app(scope, receive, send_with_vote)
                 if not has_started:
                     transaction.fail("it sent no response")
         except Exception:
@@ -209,6 +225,10 @@ class WSGIMiddleware:
             raise ConfigError(f"WSGIMiddleware needs a coordlib.Cluster; got {cluster!r}")
         self.app = app
         self._cluster = cluster
+        if "flask" in sys.modules:
+            from coordlib.contrib import flask
+
+            flask.watch_error_handlers()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if ENVIRON_KEY not in environ:

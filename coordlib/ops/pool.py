@@ -7,13 +7,16 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeAlias
+from contextvars import copy_context
+from typing import TypeAlias, TypeVar
 
-__all__ = ["WorkerPool", "join"]
+__all__ = ["WorkerPool", "join", "start_thread"]
 
 log = logging.getLogger("coordlib")
 
+T = TypeVar("T")
 Work: TypeAlias = Callable[[], None]
 
 
@@ -21,6 +24,21 @@ def join(thread: threading.Thread, timeout_seconds: float) -> None:
     """Wait for the end of a thread, unless it is this one, or this is a signal handler that interrupts its start."""
     with suppress(RuntimeError):  # raised in both cases
         thread.join(timeout_seconds)
+
+
+def start_thread(function: Callable[[], T], name: str) -> Future[T]:
+    """Call a function on a new daemon thread, with a copy of this context. The future cannot be cancelled."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=copy_context().run, args=[run], name=name, daemon=True).start()
+    return future
 
 
 def _log_bug(error: BaseException) -> None:

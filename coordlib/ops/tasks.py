@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from coordlib.ops.pool import start_thread
 from coordlib.ops.request import (
     Do,
     Failure,
@@ -205,4 +206,5 @@ def _begin(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
         return _ask(driver, step)
     if step.arun is not None:
         return step.arun()
-    return asyncio.to_thread(step.run)
+    # The loop's executor has few threads, and all of them may be waiting for a row or a connection that this step would free.
+    return asyncio.wrap_future(start_thread(step.run, "coordlib-io"))

@@ -157,6 +157,9 @@ class Branch(Protocol):
     is needed, `seal` when no branch needs a flush. A service's branch is only flushed, after each call. An error of
     theirs aborts the transaction, and reaches the caller as it is.
 
+    A branch whose work involves the objects of an ORM sets `is_orm` to True. `@transactional` then does not run its function
+    again by default.
+
     A branch whose driver can send without waiting may have `in_stages(method) -> Stages | None`. It does nothing yet, and
     returns "prepare" or "commit" as `coordlib.ops.parallel.Stages`. Then one thread serves several branches at once. A
     stage may wait only for the answer to the one before it. None: call the method itself.

@@ -104,6 +104,7 @@ class Work(ABC):
         missing_vote: A description of the callee that answered without a vote, or "".
         is_exported: Whether callees may have branches that it has not heard of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for its branches.
+        has_orm: Whether an ORM has taken part, whose objects a rollback does not restore.
         notes: The application's own data.
     """
 
@@ -117,7 +118,7 @@ class Work(ABC):
         self.services: dict[str, RemoteParticipant] = {}
         self.calls_in_progress: dict[str, object] = {}
         self.doomed = self.missing_vote = ""
-        self.is_exported = self.has_pins = False
+        self.is_exported = self.has_pins = self.has_orm = False
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
 
@@ -145,8 +146,8 @@ class Work(ABC):
         """Prevent a commit. The first reason is kept."""
         self.doomed = self.doomed or why
 
-    def doom_after_inner_error(self, error: BaseException) -> None:
-        self.doom(f"an inner block raised {type(error).__name__}")
+    def fail(self, why: BaseException | str) -> None:
+        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
 
     def abort_later(self, reason: str, why: str) -> TransactionAborted:
         """Prevent a commit, and return the error that tells the application so."""

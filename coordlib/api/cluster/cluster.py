@@ -600,10 +600,13 @@ class Cluster(ClusterBase):
         `@cluster.transactional(timeout=2)`. After a conflict it runs again, until the timeout is over: that covers all runs.
         Then the last conflict is raised. Callers that conflict take turns, in all processes.
 
+        Once a SQLAlchemy session or Django's ORM has taken part, the function runs again only if you give `retries`, because a
+        rollback does not restore their objects. Otherwise the conflict is raised.
+
         Inside of another transaction, the function joins it. After a conflict, the outer transaction must run again.
 
         Args:
-            retries: It runs again at most so many times. None: without a limit.
+            retries: The maximum number of further runs. By default only the timeout limits them.
             options: As for `transaction`.
 
         Raises:

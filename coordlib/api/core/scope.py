@@ -71,7 +71,7 @@ class Scope:
         buffer: Its reads and pending writes of the replicated state.
         is_async: Whether it belongs to an `AsyncCluster`, whose hooks may be coroutines.
         inner_blocks: The nested blocks that have joined it and are still running.
-        on_inner_error: Called with an exception that leaves a nested block, whose work may be half done.
+        fail: Records why the work so far may be half done, such as an exception that has left a nested block.
         transaction: Returns the public object that began it, or None once the application has dropped that.
         revision: The revision of its replicated changes, once they are committed.
         enlisting: Held while a branch is added, because several threads may enlist the same resource.
@@ -86,7 +86,7 @@ class Scope:
         self.role = role
         self.is_async = is_async
         self.inner_blocks: set[object] = set()
-        self.on_inner_error: Callable[[BaseException], None] = work.doom_after_inner_error
+        self.fail: Callable[[BaseException | str], None] = work.fail
         self.transaction: Callable[[], object] = lambda: None
         self.revision = 0
         self.enlisting = threading.RLock()

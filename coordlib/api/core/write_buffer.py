@@ -148,6 +148,11 @@ class WriteBuffer:
         if self._turn is not None:
             self._turn.may_wait = False
 
+    def stop_restarting_for_turns(self) -> None:
+        """Note that the function may not run again, so that a read must not give up this run in order to get a turn."""
+        if self._turn is not None:
+            self._turn.may_restart = False
+
     # -- reading
 
     def get_gen(self, name: bytes, key: bytes) -> OpGen[bytes | None]:

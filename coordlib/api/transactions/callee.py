@@ -26,7 +26,7 @@ from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.ops.request import OpGen, run
 from coordlib.ops.tasks import arun, wait_in_loop
 from coordlib.txn.exports import LISTENERS, Listener
-from coordlib.txn.participants import next_before_vote
+from coordlib.txn.participants import abandon_branches, next_before_vote
 from coordlib.txn.service import ServiceReply, Status, text_of_error
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 
@@ -97,7 +97,7 @@ class HttpCallee(_Callee):
         loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         super().__init__(node, branch, ScopeRole.HTTP_CALLEE, is_async=loop is not None)
-        self.scope.on_inner_error = self.fail
+        self.scope.fail = self.fail
         self._branches = branches
         self._send_vote = send_vote
         self._loop = loop
@@ -110,7 +110,7 @@ class HttpCallee(_Callee):
         branches.add(branch)
 
     def fail(self, why: BaseException | str) -> None:
-        """See `CalleeTransaction.fail`."""
+        """See `Transaction.fail`."""
         if isinstance(why, BaseException):
             self._branch.has_conflict |= self._coordinator.is_conflict(why)
             why = f"{type(why).__name__}: {text_of_error(why)}"
@@ -168,4 +168,5 @@ class HttpCallee(_Callee):
 
     def abandon(self) -> None:
         if not self._is_voting:
+            abandon_branches(self._branch.participants)  # the server goes on to its next request
             self._branches.give_up(self._branch)

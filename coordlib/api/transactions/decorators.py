@@ -32,6 +32,10 @@ BACK_OFF_MS: Final = 1
 BACK_OFF_MS_MAX: Final = 100
 UNWRITTEN_MAX: Final = 1024
 _EXAMPLE: Final = "@cluster.transactional or @cluster.transactional(timeout=5)"
+_NOT_RUN_AGAIN: Final = (
+    "@transactional did not run the function again, because an ORM took part and a rollback does not restore its objects. If "
+    "the function loads or creates every object that it changes, allow further runs with @cluster.transactional(retries=3)."
+)
 
 
 class Transactional:
@@ -39,7 +43,7 @@ class Transactional:
     The decorator with its options.
 
     Args:
-        retries: The maximum number of further runs after a conflict, or None to keep trying until the timeout.
+        retries: The maximum number of further runs after a conflict. None means until the timeout, unless an ORM takes part.
     """
 
     def __init__(self, node: Node, retries: int | None, options: Options, *, is_async: bool) -> None:
@@ -135,7 +139,8 @@ class _Call:
         options, is_async = self._decorator.options, self._decorator.is_async
         if self._expires_ms:
             options = options._replace(timeout_ms=self._expires_ms - self._node.clock())
-        self._locks.begin_run(may_run_again=self._retries != self._decorator.retries)
+        retries = self._decorator.retries
+        self._locks.begin_run(None if retries is None else retries - self._retries)
         finisher = join_or_begin(self._node, options, is_async=is_async, turn=self._turn, history=self._locks)
         if isinstance(finisher, TransactionInitiator):
             self._initiator = finisher
@@ -166,9 +171,11 @@ class _Call:
         has_timed_out = isinstance(error, TransactionAborted) and error.details.get("reason") == "deadline"
         if has_timed_out and self._conflict is not None:
             raise self._conflict
-        if self._retries == self._decorator.retries:
-            return False
         if not self._node.component(Coordinator).is_conflict(error):
+            return False
+        if not self._locks.may_run_again(record):
+            if self._decorator.retries is None:
+                error.add_note(_NOT_RUN_AGAIN)
             return False
         self._conflict, self._expires_ms = error, self._expires_ms or record.expires_ms
         self._retries += 1

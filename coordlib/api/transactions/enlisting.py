@@ -143,6 +143,9 @@ def _add(scope: Scope, branch: Branch) -> Branch:
         if scope.buffer.is_used:
             check_can_prepare(branch.resource)
         scope.work.enlist(branch)
+        if getattr(branch, "is_orm", False):
+            scope.work.has_orm = True
+            scope.buffer.stop_restarting_for_turns()
         if not getattr(branch.resource, "can_prepare", True):
             scope.buffer.refuse_use = partial(check_can_prepare, branch.resource)
         return branch

@@ -221,15 +221,13 @@ class _Request:
         self.node = node
         self.branch = branch
         self.header = header
-        self.callee: HttpCallee | None = None
         self.vote = ""
         self._session = session
 
     def join(self, is_async: bool) -> HttpCallee:
         branches = self.node.component(Host).service_branches
         loop = asyncio.get_running_loop() if is_async else None
-        self.callee = HttpCallee(self.node, branches, self.branch, self._seal_vote, loop)
-        return self.callee
+        return HttpCallee(self.node, branches, self.branch, self._seal_vote, loop)
 
     def _seal_vote(self, reply: ServiceReply) -> None:
         payload = reply.payload[:REASON_SIZE_MAX] if isinstance(reply.payload, str) else reply.payload
@@ -261,16 +259,6 @@ class _CalleeBase(_TransactionBase):
         if not self._request.vote:
             raise UsageError("the vote is made at the end of the `with` block: read it afterwards")
         return self._request.vote
-
-    def fail(self, why: BaseException | str) -> None:
-        """
-        Mark the request as failed, as an exception that leaves the block does.
-
-        The callee then votes no if it has written anything, and read-only otherwise.
-        """
-        if self._request.callee is None:
-            raise UsageError("the transaction has not begun: use it in a `with` block")
-        self._request.callee.fail(why)
 
     def include_vote(self, vote: str) -> None:
         """

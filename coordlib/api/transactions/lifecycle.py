@@ -80,7 +80,7 @@ class NestedBlock:
 
     def _fail(self, error: BaseException) -> None:
         if self in self.scope.inner_blocks and self.scope.is_open:
-            self.scope.on_inner_error(error)
+            self.scope.fail(error)
         self.scope.inner_blocks.discard(self)
 
 

@@ -44,19 +44,22 @@ class LockHistory:
     The locks that the earlier runs of a decorated function have needed, so that the next run can take them first.
 
     Attributes:
-        may_run_again: Whether another run would follow a conflict in the current one.
+        retries_left: The number of further runs that the application allows, or None if it has given no `retries`.
         caused_conflict: Whether the current run has had a conflict over a lock.
     """
 
     def __init__(self) -> None:
-        self.may_run_again = False
+        self.retries_left: int | None = 0
         self.caused_conflict = False
-        self._needed: list[
-            Acquisition
-        ] = []  # templates that are never run themselves; no two of them share a name
+        # Templates that are never run themselves. No two of them share a name.
+        self._needed: list[Acquisition] = []
 
-    def begin_run(self, *, may_run_again: bool) -> None:
-        self.may_run_again, self.caused_conflict = may_run_again, False
+    def begin_run(self, retries_left: int | None) -> None:
+        self.retries_left, self.caused_conflict = retries_left, False
+
+    def may_run_again(self, work: Work) -> bool:
+        """Return True if another run would follow a conflict at this point of the current run."""
+        return not work.has_orm if self.retries_left is None else self.retries_left > 0
 
     def remember(self, template: Acquisition) -> None:
         """Record a lock that was granted or caused a conflict. It replaces earlier ones that have any of its names."""
@@ -214,7 +217,7 @@ class TransactionLocks:
         """Return how long to wait before assuming a deadlock. Every cycle of locks includes one that is out of order."""
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
-        if not self._history.may_run_again:
+        if not self._history.may_run_again(self._work):
             # Leave the other transaction time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
         elif is_out_of_order or self._work.participants:

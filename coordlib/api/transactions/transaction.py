@@ -84,6 +84,16 @@ class _TransactionBase:
         """Prevent the transaction from committing. The end of the block then raises `TransactionAborted`."""
         self._scope.work.doom(str(reason) or "doom() was called")
 
+    def fail(self, why: BaseException | str) -> None:
+        """
+        Report a failure that your code has caught, with the same effect as an exception that leaves a nested block.
+
+        A request that has joined its caller's transaction then votes no if it has written anything. Otherwise it votes
+        read-only, and the caller can still commit. Pass the exception if you have it, so that a conflict is recognized. In any
+        other transaction, this is the same as `doom`.
+        """
+        self._scope.fail(why or "fail() was called")
+
     def guard(self, grant: Guard) -> None:
         """
         Make the cluster check a lock atomically with the decision to commit, as `guard=` on a write does.

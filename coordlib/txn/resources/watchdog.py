@@ -16,14 +16,12 @@ import logging
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from contextvars import copy_context
-from functools import partial
 from time import monotonic
 from typing import Final, TypeVar
 
 from coordlib import fork, system
+from coordlib.ops.pool import start_thread
 
 __all__ = ["GRACE_SECONDS", "Watchdog", "connect_in_time", "watchdog", "watching"]
 
@@ -144,22 +142,13 @@ def connect_in_time(connect: Callable[[], C], close: Callable[[C], object], seco
 
     The thread then lives until the driver gives up. If it gets a connection after all, it passes that to `close`.
     """
-    attempt: Future[C] = Future()
-
-    def run() -> None:
-        try:
-            attempt.set_result(connect())
-        except BaseException as error:
-            attempt.set_exception(error)
+    attempt = start_thread(connect, "coordlib-connect")
 
     def discard(_: object) -> None:
         if attempt.exception() is None:
             close(attempt.result())
 
     try:
-        threading.Thread(
-            target=partial(copy_context().run, run), name="coordlib-connect", daemon=True
-        ).start()
         return attempt.result(seconds)
     except BaseException:
         attempt.add_done_callback(discard)

@@ -8,17 +8,22 @@ import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from socketserver import ThreadingMixIn
 from typing import Any
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
+import flask
 import httpx
 import psycopg
 import pytest
 import requests
 from fastapi import BackgroundTasks, FastAPI, HTTPException
-from fastapi.responses import StreamingResponse
+from fastapi.responses import Response, StreamingResponse
+from starlette.applications import Starlette
+from starlette.middleware.base import BaseHTTPMiddleware
+from starlette.routing import Mount, Route
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
@@ -485,6 +490,95 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
     asyncio.run(main())
     assert shop.names() == ["a", "b", "background", "c", "hooked"]
     assert ["hooked" in names for names in heard] == [True]
+
+
+# --- error handlers ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("owner", ["app", "blueprint"])
+@pytest.mark.parametrize("key", [Undo, Exception, 500])
+def test_an_exception_that_flask_answers_with_200_is_a_no(shop: Shop, owner: str, key: Any) -> None:
+    app, blueprint = flask.Flask("shop"), flask.Blueprint("rows", "shop")
+
+    @blueprint.post("/<name>")
+    def insert(name: str) -> str:
+        if name != "nothing":
+            shop.cluster.current_transaction().enlist(shop.database).execute(INSERT, [name])
+        raise Undo
+
+    (app if owner == "app" else blueprint).register_error_handler(key, lambda error: "sorry")
+    app.register_blueprint(blueprint)
+    client = shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster)))
+    with shop.transaction():
+        assert client.post("/nothing").status_code == 200
+    with pytest.raises(coordlib.TransactionAborted, match="Undo"), shop.transaction():
+        assert client.post("/half").status_code == 200
+    assert shop.names() == []
+
+
+@pytest.mark.parametrize("layout", ["added", "wrapped", "mounted"])
+@pytest.mark.parametrize("key", [Undo, Exception, 409, "redirect"])
+@pytest.mark.parametrize("kind", [FastAPI, Starlette])
+def test_an_exception_that_starlette_answers_without_an_error_status_is_a_no(
+    shop: Shop, kind: type[Starlette], key: Any, layout: str
+) -> None:
+    def insert(request: object) -> None:
+        shop.cluster.current_transaction().enlist(shop.database).execute(INSERT, ["half"])
+        raise {409: HTTPException(409), "redirect": HTTPException(303)}.get(key, Undo())
+
+    async def answer(request: object, error: Exception) -> Response:
+        return Response("sorry")
+
+    async def pass_on(request: object, call_next: Any) -> Any:
+        return await call_next(request)
+
+    inner = kind(routes=[Route("/", insert)])
+    inner.add_middleware(BaseHTTPMiddleware, dispatch=pass_on)  # it sends the response from another task
+    if key != "redirect":
+        inner.add_exception_handler(key, answer if kind is FastAPI else lambda *_: Response("sorry"))
+    app: Any = kind(routes=[Mount("", inner)]) if layout == "mounted" else inner
+    if layout == "wrapped":
+        app = ASGIMiddleware(app, shop.cluster)
+    else:
+        app.add_middleware(ASGIMiddleware, cluster=shop.cluster)
+
+    async def server(*arguments: Any) -> None:
+        await asyncio.create_task(app(*arguments), context=Context())
+
+    async def main() -> None:
+        transport = AsyncTransport(ORIGIN, transport=httpx.ASGITransport(server, raise_app_exceptions=False))
+        async with shop.transaction():
+            await httpx.AsyncClient(transport=transport).get(ORIGIN)
+
+    with pytest.raises(coordlib.TransactionAborted, match=r"Undo|HTTPException"):
+        asyncio.run(main())
+    assert shop.names() == []
+
+
+def test_fail_aborts_only_if_the_callee_has_written_and_dooms_any_other_transaction(shop: Shop) -> None:
+    shop.also = lambda tx: tx.fail("out of stock")
+    with shop.transaction():
+        shop.client().post("/nothing/200")
+    with pytest.raises(coordlib.TransactionAborted, match="out of stock"), shop.transaction():
+        shop.client().post("/stock/200")
+    with pytest.raises(coordlib.TransactionAborted, match="out of stock"):
+        shop.client().post("/alone/200")
+    assert shop.names() == []
+
+
+def test_a_commit_does_not_wait_for_a_thread_of_the_event_loop(shop: Shop) -> None:
+    """They may all be waiting for the rows or the connection of this transaction."""
+
+    async def main() -> None:
+        loop, is_done = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        async with shop.transaction() as tx:
+            tx.enlist(shop.database).execute(INSERT, ["a"])
+            waiter = loop.run_in_executor(None, is_done.wait, LONG)
+        is_done.set()
+        assert await waiter
+
+    asyncio.run(main())
 
 
 # --- Django -----------------------------------------------------------------------------------------------

@@ -1,0 +1,37 @@
+"""Make the exceptions that Flask's error handlers answer count for the vote. `WSGIMiddleware` sets this up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from flask import Flask, got_request_exception, request_started
+
+from coordlib.contrib.common import fail_request
+
+__all__ = ["watch_error_handlers"]
+
+
+def watch_error_handlers() -> None:
+    """Watch every Flask application of this process. Calling it again does nothing."""
+    request_started.connect(_watch)
+    got_request_exception.connect(_report)
+
+
+def _watch(app: Flask, **_: object) -> None:
+    # Flask has no signal for an exception that has a handler, but it passes each of them to this method.
+    if "coordlib" not in app.extensions:
+        vars(app)["handle_user_exception"] = _reporting(app.handle_user_exception)
+        app.extensions["coordlib"] = True
+
+
+def _reporting(handle: Callable[[Exception], Any]) -> Callable[[Exception], Any]:
+    def report_and_handle(error: Exception) -> Any:
+        fail_request(error)
+        return handle(error)
+
+    return report_and_handle
+
+
+def _report(app: Flask, exception: Exception, **_: object) -> None:
+    fail_request(exception)
