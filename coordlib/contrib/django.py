@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
-from django.core.handlers.exception import response_for_exception
+from django.core.signals import got_request_exception
+from django.db import connections
 from django.http import HttpResponse
 
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.core.scope import innermost_scope
 from coordlib.api.ids import deconstruct_default
+from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
-from coordlib.contrib.common import cluster_of
+from coordlib.api.locks.spec import lock_spec
+from coordlib.contrib.common import cluster_of, fail_request
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, call_name, note_response
-from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
-from coordlib.txn.resources.django import Django, aliases_of
+from coordlib.txn.resources.django import Django, aliases_of, explain_early_release
+from coordlib.txn.resources.django_internals import View, response_for_exception, wrap_views
 
 __all__ = ["TransactionMiddleware", "id_default", "lock", "register_databases"]
 
@@ -45,16 +52,41 @@ def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
     return mint
 
 
+class _DjangoLock(Lock):
+    """A lock that refuses to be acquired inside `atomic()`."""
+
+    def __init__(self, cluster: Cluster, name: str, options: dict[str, Any]) -> None:
+        super().__init__(lock_spec(cluster._node, name, 1, **options))
+        self._find_transaction = cluster._find_transaction
+
+    def __enter__(self) -> Grant:
+        self._refuse_in_atomic()
+        return super().__enter__()
+
+    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
+        self._refuse_in_atomic()
+        return super().acquire(blocking, timeout)
+
+    def _refuse_in_atomic(self) -> None:
+        # A transaction keeps its locks until the registered databases have committed.
+        covered = set() if self._find_transaction() is None else aliases_of(self._find_transaction)
+        if why := explain_early_release(alias for alias in connections if alias not in covered):
+            raise UsageError(why)
+
+
 def lock(name: str, **options: Any) -> Lock:
     """
     Return the lock with this name: `with lock("report")`. The options are those of `Cluster.lock`.
 
     The setting `COORDLIB_HANDLE` is a `Cluster` or its import path. The default is a client from the environment.
 
+    Acquiring the lock inside `atomic()` raises `UsageError`, because it would pass on before the commit. That includes the
+    block of `ATOMIC_REQUESTS`, but not coordlib's own transactions or the blocks of `TestCase`.
+
     Raises:
         ConfigError: The setting names no `Cluster`.
     """
-    return _cluster().lock(name, **options)
+    return _DjangoLock(_cluster(), name, options)
 
 
 def register_databases() -> None:
@@ -95,6 +127,8 @@ class TransactionMiddleware:
             markcoroutinefunction(self)
         self._cluster = _cluster()
         register_databases()
+        wrap_views(_report_exceptions)
+        got_request_exception.connect(_report_unhandled)
         self._cluster.is_ready()  # starts it: branches of a dead worker must not wait for the next transaction
 
     def __call__(self, request: Any) -> Any:
@@ -112,7 +146,6 @@ class TransactionMiddleware:
         except (AuthenticationError, TransactionAborted) as error:
             answer = MiddlewareResponse.refusal(error)
             return HttpResponse(answer.text, status=answer.status, headers=answer.headers)
-        request._coordlib_transaction = transaction
         try:
             with transaction:
                 response = get_response(request)
@@ -123,6 +156,38 @@ class TransactionMiddleware:
         return response
 
     def process_exception(self, request: Any, exception: Exception) -> None:
-        """Django turns the exception of a view into a response. The vote needs it, because it may be a conflict."""
-        if hasattr(request, "_coordlib_transaction"):
-            request._coordlib_transaction.fail(exception)
+        """Count an exception from rendering a template response, which happens after the view has returned."""
+        fail_request(exception)
+
+
+def _report_exceptions(view: View, atomic_aliases: list[str]) -> View:
+    """Count the view's exception for the vote. Our `process_exception` is skipped if another middleware answers first."""
+    if innermost_scope() is None:
+        return view
+
+    @wraps(view)
+    def report(*arguments: Any, **options: Any) -> Any:
+        with _reporting():
+            return view(*arguments, **options)
+
+    @wraps(view)
+    async def report_async(*arguments: Any, **options: Any) -> Any:
+        with _reporting():
+            return await view(*arguments, **options)
+
+    return report_async if iscoroutinefunction(view) else report
+
+
+@contextmanager
+def _reporting() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        fail_request(error)
+        raise
+
+
+def _report_unhandled(**_: object) -> None:
+    """Count an exception from a middleware, which `handler500` may answer with any status."""
+    if isinstance(error := sys.exception(), Exception):
+        fail_request(error)

@@ -158,7 +158,7 @@ class Branch(Protocol):
     theirs aborts the transaction, and reaches the caller as it is.
 
     A branch whose work involves the objects of an ORM sets `is_orm` to True. `@transactional` then does not run its function
-    again by default.
+    again by default. A branch that has `mark_as_callee()` gets that call if another application will decide the outcome.
 
     A branch whose driver can send without waiting may have `in_stages(method) -> Stages | None`. It does nothing yet, and
     returns "prepare" or "commit" as `coordlib.ops.parallel.Stages`. Then one thread serves several branches at once. A

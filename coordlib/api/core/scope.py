@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from enum import Enum, auto
+from functools import partial
 from typing import Any, Final, Literal
 
 from coordlib import fork
@@ -30,6 +31,7 @@ from coordlib.api.core.routing import root_of
 from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.errors import FlavourError, ForkedError, UsageError
 from coordlib.ops.request import Do, OpGen
+from coordlib.txn.frameworks import frameworks
 from coordlib.txn.participants import next_before_vote
 from coordlib.txn.transaction import Work
 
@@ -70,6 +72,7 @@ class Scope:
         work: The transaction's id, deadline and participants.
         buffer: Its reads and pending writes of the replicated state.
         is_async: Whether it belongs to an `AsyncCluster`, whose hooks may be coroutines.
+        blocks_event_loop: Whether a plain `with` began it in a coroutine.
         inner_blocks: The nested blocks that have joined it and are still running.
         fail: Records why the work so far may be half done, such as an exception that has left a nested block.
         transaction: Returns the public object that began it, or None once the application has dropped that.
@@ -85,13 +88,19 @@ class Scope:
         self.buffer = buffer
         self.role = role
         self.is_async = is_async
+        self.blocks_event_loop = False
         self.inner_blocks: set[object] = set()
         self.fail: Callable[[BaseException | str], None] = work.fail
         self.transaction: Callable[[], object] = lambda: None
         self.revision = 0
         self.enlisting = threading.RLock()
         self._process = fork.process()
-        self._hooks: dict[Moment, list[Hook]] = {"before_commit": [], "on_commit": [], "on_abort": []}
+        self._thread = threading.current_thread()
+        self._hooks: dict[Moment, list[tuple[Hook, Hook | None]]] = {
+            "before_commit": [],
+            "on_commit": [],
+            "on_abort": [],
+        }
         self._savepoints: _Savepoints | None = None
 
     @property
@@ -115,7 +124,8 @@ class Scope:
 
     # -- hooks
 
-    def add_hook(self, moment: Moment, hook: Hook) -> None:
+    def add_hook(self, moment: Moment, hook: Hook, async_hook: Hook | None = None) -> None:
+        """Add a hook. If a task ends the transaction, it awaits `async_hook()` instead, if there is one."""
         self.check_active()
         if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
             raise UsageError(
@@ -130,7 +140,7 @@ class Scope:
             raise FlavourError(
                 f"a {moment} hook can be an `async def` only in a transaction of an AsyncCluster"
             )
-        self._hooks[moment].append(hook)
+        self._hooks[moment].append((hook, async_hook))
         if self._savepoints is not None:
             self._savepoints.note_change()
 
@@ -143,7 +153,7 @@ class Scope:
         hooks = self._hooks["before_commit"]
         while True:
             if hooks:
-                yield from self._call_gen(hooks.pop(0))
+                yield from self._call_gen(*hooks.pop(0))
             elif self.work.participants and (
                 step := next_before_vote(self.work.participants, "flush", "seal")
             ):
@@ -164,24 +174,33 @@ class Scope:
             )
             return
         moment: Moment = "on_commit" if is_committed else "on_abort"
-        for hook in self._hooks[moment]:
+        for hook, async_hook in self._hooks[moment]:
             try:
-                yield from self._call_gen(hook)
+                yield from self._call_gen(hook, async_hook)
             except Exception:
                 log.exception(
                     "an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"}
                 )
 
-    def _call_gen(self, hook: Hook) -> OpGen[None]:
+    def _call_gen(self, hook: Hook, async_hook: Hook | None) -> OpGen[None]:
         if self.is_async:
-            result = hook()
+            result = (async_hook or hook)()
             if inspect.isawaitable(result):
                 yield Do(lambda: None, lambda: result)
             return
-        result = yield Do(hook)  # under `async with` this runs on a thread, because the hook may block
+        # Under `async with` this runs on a thread, because the hook may block.
+        result = yield Do(partial(self._call_blocking, hook), async_hook)
         if inspect.iscoroutine(result):
             result.close()
             raise FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")
+
+    def _call_blocking(self, hook: Hook) -> object:
+        try:
+            return hook()
+        finally:
+            if threading.current_thread() is not self._thread:
+                for framework in frameworks:
+                    framework.release_thread()
 
     # -- savepoints
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -68,6 +69,7 @@ from coordlib.ops.request import (
     Together,
     Withdrawal,
 )
+from coordlib.txn.frameworks import frameworks
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -726,6 +728,8 @@ class LockBase:
         return timeout
 
     def _acquire_gen(self, timeout: float | None, *, is_block: bool = False) -> OpGen[Acquisition]:
+        if frameworks and is_block:
+            self._warn_of_early_release()
         owner = self._caller()
         new = self._new_acquisition(self._spec, timeout, owner)
         vacant = None if is_block else self._vacant_block(owner)
@@ -810,17 +814,26 @@ class LockBase:
     def _release_gen(self, wait: bool) -> OpGen[None]:
         for hold in self._releasable_holds(self._caller()):
             try:
-                if (yield from hold.release_gen(wait=wait)):
-                    return
+                is_released = yield from hold.release_gen(wait=wait)
             except BaseException:
                 hold.abandon()
                 raise
+            if is_released:
+                self._warn_of_early_release()
+                return
         if any(hold.is_open for hold in self._holds.copy()):
             raise NotHolder(
                 f"lock {self.name!r} is held by another thread or task, and was not released. To hand a lock over, call "
                 "acquire() on a new lock object, and pass that object to the thread or task that will release it"
             )
         raise NotHolder(f"lock {self.name!r} cannot be released, because the caller does not hold it")
+
+    def _warn_of_early_release(self) -> None:
+        """Warn if a framework has work to commit that the lock would not cover. A transaction would keep the lock for it."""
+        for framework in frameworks:
+            if (why := framework.explain_early_release()) and _current_keeper(self._node) is None:
+                # Between here and the application are the operation, two drivers and the lock's own method.
+                warnings.warn(why, RuntimeWarning, stacklevel=6)
 
     def _claim_block(self) -> Hold:
         """

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from coordlib.api.core.base import Node
-from coordlib.api.core.scope import Hook, Scope, current_scope
+from coordlib.api.core.scope import Hook, Scope, ScopeRole, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
 from coordlib.ops.request import Do, OpGen, Together
@@ -26,6 +26,7 @@ __all__ = ["AutoEnlister", "aenlist", "enlist"]
 
 def enlist(scope: Scope, resource: Any, using: Any) -> Any:
     """See `Transaction.enlist`."""
+    using = _resolve(resource, using)
     scope.node.run(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_or_adopt(scope, resource, using)) is not None:
         return known
@@ -41,6 +42,7 @@ def enlist(scope: Scope, resource: Any, using: Any) -> Any:
 
 async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
     """See `AsyncTransaction.enlist`."""
+    using = _resolve(resource, using)
     await scope.node.arun(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_or_adopt(scope, resource, using)) is not None:
         return known
@@ -62,7 +64,7 @@ async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
 
 
 class AutoEnlister:
-    """Lets a resource such as Django's ORM join the caller's transaction without a call of `tx.enlist`."""
+    """The caller's transaction, for a resource that joins it automatically. See `txn.resources.orm.CurrentTransaction`."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
@@ -72,20 +74,33 @@ class AutoEnlister:
         scope = current_scope(node)
         return None if scope is None or scope.is_inherited else cls(scope)
 
-    def connection_to(self, resource: Any, *, may_enlist: bool) -> Any:
-        """Return the resource's connection in this transaction. If it has none, enlist it or else return None."""
-        if not (may_enlist or self._scope.is_open):
-            return None
-        self._scope.check_active()
-        known = _find_or_adopt(self._scope, resource, ...)
-        return enlist(self._scope, resource, ...) if known is None and may_enlist else known
-
-    def on_commit(self, hook: Hook) -> None:
-        self._scope.add_hook("on_commit", hook)
-
     @property
     def gtid(self) -> bytes:
         return self._scope.work.gtid
+
+    @property
+    def is_open(self) -> bool:
+        return self._scope.is_open
+
+    @property
+    def is_service(self) -> bool:
+        return self._scope.role is ScopeRole.SERVICE
+
+    @property
+    def blocks_event_loop(self) -> bool:
+        return self._scope.blocks_event_loop
+
+    def connection_to(self, resource: object) -> Any:
+        self._scope.check_active()
+        return _find_or_adopt(self._scope, resource, ...) or enlist(self._scope, resource, ...)
+
+    def on_commit(self, hook: Hook, async_hook: Hook) -> None:
+        self._scope.add_hook("on_commit", hook, async_hook)
+
+
+def _resolve(resource: Any, using: Any) -> Any:
+    """Return the object that a proxy such as SQLAlchemy's `scoped_session` stands for."""
+    return resource.resolve(using) if hasattr(resource, "resolve") else using
 
 
 def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Any:
@@ -143,6 +158,8 @@ def _add(scope: Scope, branch: Branch) -> Branch:
         if scope.buffer.is_used:
             check_can_prepare(branch.resource)
         scope.work.enlist(branch)
+        if scope.role is not ScopeRole.INITIATOR and hasattr(branch, "mark_as_callee"):
+            branch.mark_as_callee()
         if getattr(branch, "is_orm", False):
             scope.work.has_orm = True
             scope.buffer.stop_restarting_for_turns()

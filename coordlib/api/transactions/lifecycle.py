@@ -131,13 +131,19 @@ class Lifecycle:
     # -- beginning
 
     def begin(
-        self, transaction: object, *, is_block: bool, loop: asyncio.AbstractEventLoop | None = None
+        self,
+        transaction: object,
+        *,
+        is_block: bool,
+        is_awaited: bool = False,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         """
         Begin the transaction, and put the current context inside it.
 
         Args:
             transaction: The public object. The transaction is rolled back if the application drops it.
+            is_awaited: Whether a coroutine will await its end.
             loop: The event loop that owns the transaction's connections, if they are asynchronous.
         """
         if self._phase is not _Phase.NEW:
@@ -157,6 +163,7 @@ class Lifecycle:
             self._finalizer.atexit = False
             if finisher.owns_scope:
                 scope.transaction = weakref.ref(transaction)
+                scope.blocks_event_loop = not is_awaited and asyncio._get_running_loop() is not None
             self._phase = _Phase.IN_BLOCK if is_block else _Phase.BEGUN
             self._block.enter()
         except BaseException:

@@ -151,9 +151,8 @@ class _TransactionBase:
         self._lifecycle.scope.add_hook("on_abort", hook)
 
     async def __aenter__(self) -> Self:
-        self._lifecycle.begin(
-            self, is_block=True, loop=asyncio.get_running_loop() if self._is_async else None
-        )
+        loop = asyncio.get_running_loop() if self._is_async else None
+        self._lifecycle.begin(self, is_block=True, is_awaited=True, loop=loop)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -282,7 +281,7 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
     async def begin(self) -> Self:
         """Begin the transaction without an `async with` block. See `Transaction.begin`."""
-        self._lifecycle.begin(self, is_block=False, loop=asyncio.get_running_loop())
+        self._lifecycle.begin(self, is_block=False, is_awaited=True, loop=asyncio.get_running_loop())
         return self
 
     async def commit(self) -> None:

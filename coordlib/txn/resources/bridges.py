@@ -6,13 +6,12 @@ Its blocking methods work only inside SQLAlchemy's `greenlet_spawn`, where they 
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from coordlib.txn.resources.common import CONNECT_S, Flow, Rows, missing_driver
+from coordlib.txn.resources.common import Flow, Rows, missing_driver
 
 try:
     import psycopg
@@ -20,10 +19,10 @@ except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver(__name__, "psycopg 3 (also with asyncpg)", "postgresql") from exc
 from psycopg.pq import TransactionStatus
 from sqlalchemy.engine import Engine
-from sqlalchemy.util import await_only, greenlet_spawn
 
 from coordlib.txn.resources.postgresql import DriverConnection, PostgreSQL, PostgreSQLBranch
 from coordlib.txn.resources.psycopg_internals import PsycopgConnection
+from coordlib.txn.resources.sqlalchemy_internals import asyncpg_fileno, await_only, begin_asyncpg
 
 __all__ = ["BridgedPostgreSQL"]
 
@@ -57,12 +56,16 @@ class BridgedPostgreSQL(PostgreSQL):
         """See `PostgreSQL.enlist_managed`. `connection` is the `dbapi_connection` of a connection from the engine's pool."""
         dbapi = self._engine.dialect.loaded_dbapi
         try:
-            return self._start(self._wrap(connection), gtid, bqual, remaining_s)
+            return super().enlist_managed(connection, gtid, bqual, remaining_s)
         except psycopg.Error as error:
             if isinstance(error, dbapi.Error):
                 raise
             # SQLAlchemy discards a dead connection only after an error from the engine's own driver.
             raise dbapi.OperationalError(str(error)) from error
+
+    def fileno(self, connection: Any) -> int:
+        """Return the file descriptor of one of the adapter's connections, or of a DBAPI connection of the engine."""
+        return (self._wrap(connection) if hasattr(connection, "driver_connection") else connection).fileno()
 
     def _wrap(self, adapted: Any) -> DriverConnection:
         if self._engine.dialect.driver == "asyncpg":
@@ -71,9 +74,8 @@ class BridgedPostgreSQL(PostgreSQL):
 
     def _dial(self) -> DriverConnection:
         # The connections of the engine's own pool belong to the application's event loop.
-        connecting = greenlet_spawn(self._engine.pool.recreate().connect)
         try:
-            pooled = await_only(asyncio.wait_for(connecting, CONNECT_S))
+            pooled = self._engine.pool.recreate().connect()
         except Exception as error:
             raise psycopg.OperationalError(f"cannot connect to {self.name!r}: {error!r}") from error
         pooled.detach()
@@ -111,7 +113,7 @@ class _AsyncpgConnection:
     def fileno(self) -> int:
         if self.driver.is_closed():
             raise psycopg.OperationalError("the connection is closed")
-        return int(self.driver._transport.get_extra_info("socket").fileno())
+        return asyncpg_fileno(self.driver)
 
     def close(self) -> None:
         with suppress(RuntimeError):  # its event loop is closed
@@ -138,8 +140,7 @@ class _AsyncpgConnection:
 
     def begin(self, settings: str) -> Flow[None]:
         with self._translating_errors():
-            # SQLAlchemy has no public method that begins a transaction at the engine's isolation level.
-            yield self._adapted._start_transaction()
+            yield begin_asyncpg(self._adapted)
             yield self.driver.execute(settings)
 
     def prepare(self, sql: str) -> Flow[None]:

@@ -415,7 +415,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
     def _close(self, connection: C) -> None:
         raise NotImplementedError
 
-    def _fileno(self, connection: C) -> int:
+    def fileno(self, connection: C) -> int:
         raise NotImplementedError
 
     def _begin_on(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
@@ -444,7 +444,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
         """Call `work` with a connection. If the server does not answer within `ANSWER_S`, the driver raises its error."""
 
         def watched(connection: C) -> T:
-            with watching(self._fileno(connection), ANSWER_S):
+            with watching(self.fileno(connection), ANSWER_S):
                 result = work(connection)
             self._idle.give(connection)
             return result

@@ -1,14 +1,12 @@
-"""Django's ORM, on PostgreSQL (psycopg 3) and MariaDB (PyMySQL).
+"""
+Django's ORM, on PostgreSQL (psycopg 3) and MariaDB (PyMySQL).
 
-Django gives each thread a connection. A transaction may move between threads, and may outlive its request. So this module
-replaces the lookup `connections[alias]`: inside of a transaction it returns the connection of the branch, and the first
-lookup begins the branch.
+Django has no extension point for the beginning of a transaction, so this module replaces the lookup `connections[alias]`.
+Inside a transaction, the first lookup claims the current thread's connection, which then behaves as in an `atomic()` block.
 
-A branch borrows the thread's connection, and marks it as being in an `atomic()` block. Django then makes savepoints for
-inner blocks, refuses commits, and collects the hooks of `on_commit`. If the thread needs its connection before the branch
-is done with it, the thread gets a new one.
-
-PostgreSQL frees the connection at the vote. On MariaDB a prepared branch keeps it until the outcome is known.
+Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has the
+request's search path, role and other state. If that connection cannot be the branch's, the statement is refused. Hosted
+services are the exception: their calls run on any of coordlib's threads, so each of their branches gets a new connection.
 """
 
 from __future__ import annotations
@@ -16,62 +14,65 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from functools import partial
-from typing import Any, Final, TypeVar
-from weakref import WeakSet
+from functools import partial, wraps
+from typing import Any, Final
 
 from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import text_of
-from coordlib.txn.resources.common import (
-    CONNECT_S,
-    HAS_ENDED,
-    IdleConnections,
-    Phase,
-    ResourceBase,
-    error_of,
-    missing_driver,
-)
+from coordlib.txn.frameworks import frameworks
+from coordlib.txn.resources import django_internals
+from coordlib.txn.resources.common import CONNECT_S, ResourceBase
+from coordlib.txn.resources.django_internals import Connection, View
+from coordlib.txn.resources.orm import CurrentTransaction, Ending, OrmBranch, connect_within, watching_if_open
 
-try:
-    from django import db
-except ImportError as exc:  # pragma: no cover - the test environment has it
-    raise missing_driver(__name__, "Django", "django") from exc
+# isort: split
+from asgiref.sync import sync_to_async
+from django import db
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.utils import ConnectionHandler
-from django.utils.connection import BaseConnectionHandler
 
-__all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of"]
+__all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release"]
 
-T = TypeVar("T")
+FindTransaction = Callable[[], CurrentTransaction | None]
 
-_READS: Final = re.compile(
-    r"[\s(]*(?:SELECT(?!.*\bFOR (?:NO KEY )?UPDATE\b)|SAVEPOINT|RELEASE)\b", re.IGNORECASE | re.DOTALL
+_HARMLESS: Final = re.compile(
+    r"""[\s(]*(?:
+        SAVEPOINT\b | RELEASE\b | ROLLBACK\s+TO\b | SHOW\b | SET\s+(?!LOCAL\b|TRANSACTION\b|CONSTRAINTS\b)[^;]*;?\s*$ |
+        SELECT\b (?=[^(]*$ | .*\bFROM\s+(?!\w+\())
+            (?!.*\b(?:FOR\s+(?:UPDATE|NO\s+KEY|SHARE|KEY)|LOCK\s+IN|set_config|pg_\w*advisory_xact\w*)\b)
+    )""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
+"""Statements that write nothing, and leave no lock or setting that ends with the transaction. A call of a function might."""
 
-# Attributes that this module sets on Django's connections.
-_IS_TAKEN: Final = "_coordlib_is_taken"  # only its branch may use it
-_CLAIM: Final = (
-    "_coordlib_claim"  # its thread still refers to it; the branch and the thread race to remove this
-)
-_WRITTEN_IN: Final = "_coordlib_written_in"  # the last outermost `atomic()` that may have written
+_MUST_CONTINUE: Final = {
+    "psycopg": (
+        "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read committed'"
+    ),
+    "pymysql": "SELECT @@in_transaction AND @@tx_isolation <> 'READ-COMMITTED'",
+}
+"""For each supported driver, a query that tells whether an open transaction has writes or a snapshot that must not end yet."""
 
-_attached: WeakSet[Django] = WeakSet()
-_may_enlist: ContextVar[bool] = ContextVar("coordlib_may_enlist", default=True)
+_attached: Final[list[Django]] = []
+_last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
+"""By alias. A coroutine finds the connections here on which its calls of `sync_to_async` run."""
 
 
 class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper]):
     """
-    A database of Django's `DATABASES` as a resource. Once it is registered, the ORM takes part in each transaction by itself.
+    One of Django's `DATABASES` as a resource. Once it is registered, the ORM takes part in every transaction automatically.
 
-    The server's settings are checked at the first use, so that an application starts without its database.
+    ```python
+    cluster.resource(Django("inventory", alias="default"))
+    with cluster.transaction():
+        Reservation.objects.create(sku="apple")
+    ```
 
     Args:
-        name: The same in every process that reaches this database, and another one for every other database of the cluster.
-            The default is "alias:NAME@HOST:PORT", without the parts that are not set.
+        name: The name of the resource, which must be the same in every process that uses this database, and different from that
+            of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not set.
         alias: Its key in `DATABASES`.
         is_durable: As for `PostgreSQL` and `MariaDB`.
         has_markers: As for `MariaDB`.
@@ -92,94 +93,44 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             raise ConfigError(f"DATABASES has no alias {alias!r}")
         self.alias = alias
         super().__init__(name or _default_name(alias, self._settings))
-        self._current: Callable[[], Any] = lambda: None
-        self._is_in_any: Callable[[], bool] = lambda: False
-        self._adapter = self._make_adapter(is_durable, has_markers)
-        self._opened: tuple[bytes, str] | None = None  # the cluster and database of the adapter
-        self._idle: IdleConnections[Any] = IdleConnections(8, _close)  # connections without a thread
+        self.driver = django_internals.driver_of(alias)
+        self.find_transaction: FindTransaction = lambda: None
+        self.is_in_any_transaction: Callable[[], bool] = lambda: False
+        self._is_durable = is_durable
+        self._has_markers = has_markers
+        self._adapter: Any = None
+        self._adapted: tuple[bytes, str] | None = None  # the cluster and the database that the adapter is for
 
     @property
     def _settings(self) -> dict[str, Any]:
         settings: dict[str, Any] = db.connections.settings[self.alias]
         return settings
 
-    @property
-    def _is_test_database(self) -> bool:
-        """Django drops it after the tests, which fails while anybody is connected."""
-        name = str(self._settings["NAME"])
-        return name.startswith("test_") or name == self._settings["TEST"]["NAME"]
-
-    def _make_adapter(self, is_durable: bool, has_markers: bool) -> Any:
-        """None if the database cannot take part."""
-        driver = getattr(db.connections.create_connection(self.alias), "Database", None)
-        match getattr(driver, "__name__", None):
-            case "psycopg":
-                from coordlib.txn.resources.postgresql import PostgreSQL
-
-                return PostgreSQL(self.name, connect=self._connect, is_durable=is_durable)
-            case "pymysql":
-                from coordlib.txn.resources.mariadb import MariaDB
-
-                return MariaDB(
-                    self.name, connect=self._connect, is_durable=is_durable, has_markers=has_markers
-                )
-        return None
-
-    def _connect(self) -> Any:
-        """A connection of the driver for the adapter. Not from Django's pool: that may wait for the branch that it must end."""
-        wrapper = db.connections.create_connection(self.alias)
-        parameters = {"connect_timeout": CONNECT_S, **wrapper.get_connection_params()}
-        connection = wrapper.Database.connect(**parameters)
-        if role := self._settings["OPTIONS"].get("assume_role"):  # it owns the prepared transactions
-            connection.execute("SELECT set_config('role', %s, false)", [role])
-            connection.commit()
-        return connection
-
-    @contextmanager
-    def _open_adapter(self) -> Iterator[Any]:
+    def attach(self, find_transaction: FindTransaction, is_in_any_transaction: Callable[[], bool]) -> None:
         """
-        Raises:
-            ConfigError: The database cannot take part.
-        """
-        if self._adapter is None:
-            raise ConfigError(
-                f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 3, or "
-                "MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other aliases "
-                "in the setting COORDLIB_DATABASES"
-            )
-        try:
-            if self._opened != (wanted := (self.cluster, self._settings["NAME"])):  # tests change the name
-                self._adapter.close()
-                self._adapter.open(self.cluster)
-                self._opened = wanted
-            yield self._adapter
-        finally:
-            if self._is_test_database:
-                self._adapter.close()
+        Let the ORM take part in the transactions of a cluster object. `Cluster.resource` calls this.
 
-    def attach(self, current: Callable[[], Any], is_in_any: Callable[[], bool]) -> None:
-        """
-        Let the ORM take part in the transactions of a handle. `current` returns the caller's transaction, or None.
-
-        `is_in_any` tells whether the caller is in a transaction of any handle.
+        Args:
+            find_transaction: Returns the caller's transaction on that cluster object.
+            is_in_any_transaction: Returns whether the caller is in a transaction of any cluster object.
 
         Raises:
-            UsageError: The handle has another resource for this alias.
+            UsageError: The cluster object has another resource for this alias.
         """
-        if self not in _attached and self.alias in aliases_of(current):
-            raise UsageError(f"the database {self.alias!r} is registered already")
-        self._current, self._is_in_any = current, is_in_any
-        _attached.add(self)
-        ConnectionHandler.__getitem__ = _look_up
-        ConnectionHandler.all = _look_up_all
-
-    def open(self, cluster: bytes) -> None:
-        self._cluster = cluster
+        if self not in _attached:
+            if self.alias in aliases_of(find_transaction):
+                raise UsageError(f"the database {self.alias!r} is registered already")
+            _attached.append(self)
+            frameworks.append(self)
+        self.find_transaction, self.is_in_any_transaction = find_transaction, is_in_any_transaction
+        django_internals.replace_lookup(_look_up)
+        django_internals.wrap_views(_watch_request)
 
     def close(self) -> None:
-        """Close the idle connections. The ORM no longer takes part in transactions."""
-        _attached.discard(self)
-        self._idle.clear()
+        """Close the resource's own connections. The ORM no longer takes part in transactions."""
+        if self in _attached:
+            _attached.remove(self)
+            frameworks.remove(self)
         if self._adapter is not None:
             self._adapter.close()
 
@@ -187,211 +138,243 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         """See `PostgreSQL.is_conflict` and `MariaDB.is_conflict`."""
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
+    def explain_early_release(self) -> str:
+        """See `Framework`."""
+        return explain_early_release([self.alias])
+
+    def release_thread(self) -> None:
+        """See `Framework`."""
+        if (connection := Connection.of_thread(self.alias)).owner is None:
+            connection.discard()
+
+    # -- the adapter
+
+    @property
+    def adapter(self) -> Any:
+        """The `PostgreSQL` or `MariaDB` resource that does the work. Raises `ConfigError` for any other database."""
+        # Django's test runner changes the name of the database.
+        if self._adapted != (wanted := (self.cluster, self._settings["NAME"])):
+            adapter = self._make_adapter()
+            adapter.open(self.cluster)
+            previous, self._adapter, self._adapted = self._adapter, adapter, wanted
+            if previous is not None:
+                previous.close()
+        return self._adapter
+
+    def _make_adapter(self) -> Any:
+        name = str(self._settings["NAME"])
+        options: dict[str, Any] = {
+            "connect": self._connect,
+            "connect_timeout": None,
+            "is_durable": self._is_durable,
+        }
+        if name.startswith("test_") or name == self._settings["TEST"]["NAME"]:
+            options["idle_max"] = 0  # Django cannot drop a test database that has connections
+        if self.driver == "psycopg":
+            from coordlib.txn.resources.postgresql import PostgreSQL
+
+            return PostgreSQL(self.name, **options)
+        if self.driver == "pymysql":
+            from coordlib.txn.resources.mariadb import MariaDB
+
+            return MariaDB(self.name, has_markers=self._has_markers, **options)
+        raise ConfigError(
+            f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 3, or "
+            "MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other aliases "
+            "in the setting COORDLIB_DATABASES"
+        )
+
+    def _connect(self) -> Any:
+        """Open a connection for the adapter. Django's pool may be full of requests that wait for the branch to be finished."""
+        connection = django_internals.connect_driver(
+            self.alias, partial(connect_within, CONNECT_S, self.driver)
+        )
+        if role := self._settings["OPTIONS"].get("assume_role"):  # it owns the prepared transactions
+            connection.execute("SELECT set_config('role', %s, false)", [role])
+        return connection
+
+    def prepared(self) -> list[PreparedBranch]:
+        return list(self.adapter.prepared()) if self.driver in _MUST_CONTINUE else []
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        finish: Finish = self.adapter.finish(branch, commit)
+        return finish
+
+    # -- branches
+
     def begin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> DjangoBranch | SavepointBranch:
         """
-        Begin a branch, if possible on the connection of this thread.
+        Begin a branch on the connection of this thread.
 
         Raises:
-            UsageError: The ORM would not find the transaction, or an `atomic()` block is around it.
+            UsageError: That connection cannot be used. The message says why, and what to do.
             ConfigError: The database cannot take part.
-            django.db.Error: It cannot be reached.
+            django.db.Error: The connection is broken.
         """
-        if getattr(self._current(), "gtid", None) != gtid:
+        transaction = self.find_transaction()
+        if transaction is None or transaction.gtid != gtid:
             raise UsageError(
                 "Django's ORM takes part only in the current transaction: enlist it in the thread or task that runs the block"
             )
-        with _not_enlisting():
-            own = _own(self.alias)
-            if own.atomic_blocks and own.atomic_blocks[0]._from_testcase:
-                return SavepointBranch(self, own, bqual)
-            with own.wrap_database_errors, self._open_adapter() as adapter:
-                wrapper = self._choose(own)
-                branch = DjangoBranch(self, wrapper, gtid)
-                branch.begin(lambda connection: adapter.enlist(connection, gtid, bqual, remaining_s))
-        if wrapper is own:
-            vars(own)[_CLAIM] = True
-        return branch
-
-    def _choose(self, own: Any) -> Any:
-        """The connection for a new branch."""
-        if own.in_atomic_block:
+        if transaction.blocks_event_loop:
             raise UsageError(
-                f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: "
-                "begin the transaction first. With ATOMIC_REQUESTS, decorate the view with @transaction.non_atomic_requests"
+                "Django's ORM cannot take part in a transaction that would commit on the thread of an event loop: in a "
+                "coroutine, write `async with cluster.transaction():`"
             )
-        if own.connection is not None:
-            if not own.autocommit:
-                raise UsageError(f"autocommit of {self.alias!r} is off: turn it on before the transaction")
-            return own
-        if (idle := self._idle.take()) is not None:
-            idle.close_if_unusable_or_obsolete()
-            return idle
-        return own
-
-    def _keep(self, wrapper: Any) -> None:
-        """Take a connection that belongs to no thread. CONN_MAX_AGE says how long it stays open."""
-        wrapper.close_if_unusable_or_obsolete()
-        if wrapper.connection is None or self._is_test_database:
-            _close(wrapper)
+        if transaction.is_service:
+            connection = Connection(db.connections.create_connection(self.alias))
         else:
-            self._idle.give(wrapper)
+            connection = Connection.of_thread(self.alias)
+        connection.guard = _guard
+        if connection.owner is not None:
+            raise _taken(self.alias)
+        if connection.is_in_test_case:
+            return SavepointBranch(self, connection, bqual)
+        if connection.depth:
+            self._take_over(connection)
+        elif not connection.is_autocommit:
+            raise UsageError(f"autocommit of {self.alias!r} is off: turn it on before the transaction")
+        return DjangoBranch(self, connection, transaction, bqual, remaining_s)
 
-    def prepared(self) -> list[PreparedBranch]:
-        if self._adapter is None:
-            return []
-        with self._open_adapter() as adapter:
-            return list(adapter.prepared())
+    def _take_over(self, connection: Connection) -> None:
+        """End the database transaction of `ATOMIC_REQUESTS`, provided that the application cannot notice the difference."""
+        if not connection.is_in_view or connection.depth > 1:
+            raise UsageError(
+                f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: begin the "
+                "transaction first, or remove that block"
+            )
+        if not (connection.has_changes or connection.needs_rollback):
+            adapter, driver = self.adapter, connection.driver_connection
+            with connection.internal_use(), _watching(adapter, driver):
+                if self.driver == "psycopg" and driver.info.transaction_status.name == "IDLE":
+                    return
+                with driver.cursor() as cursor:
+                    cursor.execute(_MUST_CONTINUE[self.driver])
+                    (must_continue,) = cursor.fetchone()
+                if not must_continue:
+                    driver.commit()
+                    return
+        raise UsageError(
+            f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, changed a "
+            "local setting or read from a snapshot, so this transaction cannot take its place. Move that work inside this "
+            "transaction, for example by decorating the view with @cluster.transactional, or decorate the view with "
+            f"@transaction.non_atomic_requests(using={self.alias!r})"
+        )
 
-    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        with self._open_adapter() as adapter:
-            finish: Finish = adapter.finish(branch, commit)
-        return finish
 
-
-class DjangoBranch:
+class DjangoBranch(OrmBranch[Django]):
     """
     A branch on one of Django's connections.
 
     Attributes:
-        connection: The one that `connections[alias]` returns inside of the transaction.
+        connection: What `connections[alias]` returns inside the transaction.
     """
 
-    def __init__(self, resource: Django, connection: Any, gtid: bytes) -> None:
-        self.resource = resource
-        self.connection = connection
-        self._gtid = gtid
-        self._branch: Any = None  # the adapter's
+    def __init__(
+        self,
+        resource: Django,
+        connection: Connection,
+        transaction: CurrentTransaction,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> None:
+        super().__init__(resource, transaction.gtid, bqual, remaining_s)
+        self.connection = connection.wrapper
+        self._connection = connection
+        self._transaction = transaction
         self._thread = threading.current_thread()
-        self._was_connected = connection.connection is not None
-        self._has_connection = False
+        self._was_autocommit = connection.is_autocommit
+        connection.enter_block(self._ensure_begun)
+        connection.owner = self
+        try:
+            # The application can reach an open connection without Django noticing, so that one must begin right away.
+            if connection.driver_connection is not None:
+                self._ensure_begun()
+        except BaseException:
+            self.abandon()
+            raise
 
-    def __repr__(self) -> str:
-        return f"<branch of {text_of(self._gtid)} in {self.resource.name!r}>"
-
-    @property
-    def bqual(self) -> bytes:
-        bqual: bytes = self._branch.bqual
-        return bqual
-
-    def begin(self, enlist: Callable[[Any], Any]) -> None:
-        """Take the connection. `enlist` begins the adapter's branch on the driver's connection."""
-        wrapper = self.connection
-        wrapper.inc_thread_sharing()
-        for is_last_attempt in (not self._was_connected, True):
-            try:
-                with wrapper.wrap_database_errors:
-                    wrapper.set_autocommit(False)
-                    self._branch = enlist(wrapper.connection)
-                break
-            except BaseException as error:
-                _close(wrapper)
-                # The server may have closed a persistent connection.
-                if is_last_attempt or not isinstance(error, db.Error):
-                    wrapper.dec_thread_sharing()
-                    raise
-        wrapper.in_atomic_block = wrapper.commit_on_exit = True
-        wrapper.atomic_blocks = [db.transaction.atomic(wrapper.alias)]
-        wrapper.needs_rollback, wrapper.rollback_exc = False, None
-        vars(wrapper)[_IS_TAKEN] = self._has_connection = True
-
-    def _release(self) -> None:
-        """Give the connection back, outside of any block. Idempotent."""
-        wrapper = self.connection
-        if not self._has_connection:
+    def _ensure_begun(self) -> None:
+        if self._branch is not None:
             return
-        self._has_connection = wrapper.in_atomic_block = wrapper.needs_rollback = False
-        wrapper.atomic_blocks, wrapper.savepoint_ids, wrapper.run_on_commit = [], [], []
-        if wrapper.closed_in_transaction:
-            wrapper.connection = None
-        else:
+        connection, adapter = self._connection, self.resource.adapter
+        with connection.internal_use():
             try:
-                wrapper.set_autocommit(wrapper.settings_dict["AUTOCOMMIT"])
-                if not self._was_connected:  # the thread may serve no request, whose end would do this
-                    wrapper.close_if_unusable_or_obsolete()
-            except db.Error:
-                _close(wrapper)
-        vars(wrapper)[_IS_TAKEN] = False
-        if vars(wrapper).pop(_CLAIM, False):
-            wrapper.dec_thread_sharing()
-        else:
-            vars(wrapper)[_IS_TAKEN] = True
-            self.resource._keep(wrapper)
-
-    # -- called by commit
+                connection.begin(
+                    partial(connect_within, CONNECT_S, self.resource.driver), partial(_watching, adapter)
+                )
+                self._branch = adapter.enlist(
+                    connection.driver_connection, self.gtid, self.bqual, self._remaining_s
+                )
+            except BaseException:
+                connection.discard()
+                raise
 
     @property
     def needs_flush(self) -> bool:
-        return self._has_connection and bool(self.connection.run_on_commit)
+        return not self._is_released and self._connection.has_hooks
 
     def flush(self) -> None:
-        """Move Django's hooks to the transaction. Django has dropped those of savepoints that were rolled back."""
-        hooks, self.connection.run_on_commit = self.connection.run_on_commit, []
-        for _, hook, _ in hooks:
-            self.resource._current().on_commit(partial(_call_hook, hook, self._thread))
+        """Move Django's hooks to the transaction. In a coroutine, they return to the thread that has the connection."""
+        for hook in self._connection.take_hooks():
+            self._transaction.on_commit(hook, sync_to_async(hook))
 
-    def has_snapshot(self) -> bool:
-        return bool(self._branch.has_snapshot())
+    def abandon(self) -> None:
+        self._release(Ending.ROLLED_BACK)
 
-    def prepare(self) -> Vote:
-        vote: Vote = self._vote(self._branch.prepare)
-        if vote is Vote.YES and hasattr(self._branch, "detach"):
-            self._branch.detach()
-            self._release()
-        return vote
-
-    def commit_one_phase(self) -> None:
-        self._vote(self._branch.commit_one_phase)
-
-    def commit(self) -> None:
-        self._call(self._branch.commit)
-
-    def rollback(self) -> None:
-        self._call(self._branch.rollback)
-
-    def _vote(self, vote: Callable[[], T]) -> T:
-        wrapper = self.connection
-        if wrapper.needs_rollback or wrapper.savepoint_ids:
-            cause = wrapper.rollback_exc
+    def _check(self) -> None:
+        if self._connection.needs_rollback or self._connection.depth != 1:
+            cause = self._connection.rollback_cause
             why = cause or "set_rollback(True) or close() was called, or an atomic() block has not ended"
-            self.rollback()
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
-        try:
-            return self._call(vote)
-        except BranchFailed as failed:
-            # Django's foreign keys are checked at the commit.
-            if wrapper.vendor == "postgresql" and (
-                found := error_of(wrapper.Database.IntegrityError, failed)
-            ):
-                failed.for_caller = db.IntegrityError(*found.args)
-                failed.for_caller.__cause__ = found
-            raise
 
-    def _call(self, method: Callable[[], T]) -> T:
-        """Call a method of the adapter's branch, which may end it."""
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        error: Exception = db.IntegrityError(*cause.args)
+        return error
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        connection = self._connection
+        has_user = self._thread.is_alive() and not self._transaction.is_service
         try:
-            return method()
+            if not (is_usable and has_user):
+                connection.discard()
+            elif self._branch is not None:
+                with (
+                    connection.internal_use(),
+                    _watching(self.resource.adapter, connection.driver_connection),
+                ):
+                    if ending is Ending.ROLLED_BACK:
+                        # A backend such as that of django-tenants must learn that its SET statements are undone.
+                        self.connection.rollback()
+                    self.connection.set_autocommit(self._was_autocommit)
+        except BaseException:
+            connection.discard()
+            raise
         finally:
-            if self._branch.phase is Phase.ENDED:
-                self._release()
+            connection.leave_block()
+            connection.owner = None
 
 
 class SavepointBranch:
-    """A branch in a test of Django's `TestCase`, which rolls everything back at its end. So a savepoint is enough."""
+    """A branch in a test of Django's `TestCase`. That rolls everything back at its end, so a savepoint is enough."""
 
-    def __init__(self, resource: Django, connection: Any, bqual: bytes) -> None:
+    is_orm = True
+
+    def __init__(self, resource: Django, connection: Connection, bqual: bytes) -> None:
         self.resource = resource
-        self.connection = connection
+        self.connection = connection.wrapper
         self.bqual = bqual
-        self._hook_count = len(connection.run_on_commit)
-        self._savepoint = connection.savepoint()
-        connection.inc_thread_sharing()
+        self._connection = connection
+        self._end: Callable[[bool], None] | None = connection.begin_savepoint()
+        connection.owner = self
 
     def prepare(self) -> Vote:
-        if self.connection.needs_rollback:
+        if self._connection.needs_rollback:
             self.rollback()
             raise BranchFailed(f"the branch in {self.resource.name!r} was marked for rollback")
+        self._connection.owner = None
         return Vote.YES
 
     def commit_one_phase(self) -> None:
@@ -399,17 +382,16 @@ class SavepointBranch:
         self.commit()
 
     def commit(self) -> None:
-        if self._savepoint is not None:
-            self._savepoint = None
-            self.connection.dec_thread_sharing()
+        self._finish(True)
 
     def rollback(self) -> None:
-        if self._savepoint is not None:
-            self.connection.needs_rollback = False
-            del self.connection.run_on_commit[self._hook_count :]
-            with _not_enlisting():
-                self.connection.savepoint_rollback(self._savepoint)
-            self.commit()
+        self._finish(False)
+
+    def _finish(self, commit: bool) -> None:
+        end, self._end = self._end, None
+        if end is not None:
+            self._connection.owner = None
+            end(commit)
 
 
 def _default_name(alias: str, settings: dict[str, Any]) -> str:
@@ -417,101 +399,103 @@ def _default_name(alias: str, settings: dict[str, Any]) -> str:
     return alias + "".join(f"{mark}{settings[key]}" for key, mark in parts.items() if settings[key])
 
 
-def _close(wrapper: Any) -> None:
-    with suppress(db.Error):  # it is closed already
-        wrapper.close()
-
-
-def _call_hook(hook: Callable[[], object], thread: threading.Thread) -> Any:
-    """Call a hook of Django. It may use the ORM, so not in an event loop."""
-    if asyncio._get_running_loop() is not None:
-        return asyncio.to_thread(_call_hook, hook, thread)
-    try:
-        hook()
-    finally:
-        if threading.current_thread() is not thread:  # no request ends here, and closes the connections
-            for alias in db.connections:
-                _close(_own(alias))
-    return None
+def _watching(adapter: Any, driver_connection: object) -> AbstractContextManager[None]:
+    return watching_if_open(partial(adapter.fileno, driver_connection), CONNECT_S)
 
 
 # --- the lookup of connections ----------------------------------------------------------------------------
 
 
-def aliases_of(current: Callable[[], Any]) -> set[str]:
-    """The aliases that are registered with a handle. See `Django.attach`."""
-    return {resource.alias for resource in list(_attached) if resource._current == current}
+def aliases_of(find_transaction: FindTransaction) -> set[str]:
+    """Return the aliases that are registered with a cluster object. See `Django.attach`."""
+    return {resource.alias for resource in _attached if resource.find_transaction == find_transaction}
 
 
-@contextmanager
-def _not_enlisting() -> Iterator[None]:
-    token = _may_enlist.set(False)
-    try:
-        yield
-    finally:
-        _may_enlist.reset(token)
+def _look_up(alias: str) -> Connection:
+    own = Connection.of_thread(alias)
+    own.guard = _guard
+    # In an event loop Django runs no statements, and only looks at the features of a connection.
+    if own.is_internal or asyncio._get_running_loop() is not None:
+        return own
+    if (last_used := _last_used.get({})).get(alias) is not own:
+        _last_used.set({**last_used, alias: own})
+    return _connection_for(own)
 
 
-def _look_up(handler: Any, alias: str) -> Any:
-    """`connections[alias]`."""
-    if handler is not db.connections:
-        return BaseConnectionHandler.__getitem__(handler, alias)
-    return _enlisted(alias) or _own(alias)
+def _connection_for(own: Connection) -> Connection:
+    """Return the connection that the caller may use in place of `own`, which is `own` itself except in a hosted service."""
+    alias = own.wrapper.alias
+    for resource in _attached:
+        if resource.alias == alias and (transaction := resource.find_transaction()) is not None:
+            enlisted = Connection.of(transaction.connection_to(resource))
+            if enlisted is own or transaction.is_service:
+                return enlisted
+            raise UsageError(
+                f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each thread. "
+                "Do all of its database work on one thread: in a coroutine, use the ORM's async methods or sync_to_async()"
+            )
+    if own.owner is not None:
+        raise _taken(alias)
+    return own
 
 
-def _look_up_all(handler: Any, initialized_only: bool = False) -> Any:
-    """`connections.all()`, which begins no branches."""
-    with _not_enlisting():
-        return BaseConnectionHandler.all(handler, initialized_only)
+def _taken(alias: str) -> UsageError:
+    return UsageError(
+        f"this thread's connection to {alias!r} is in use by another transaction, and Django has only one for each thread. "
+        "For independent work, such as a transaction with propagation='requires_new', add a second alias for the same "
+        "database to DATABASES, or do the work in a new thread"
+    )
 
 
-def _enlisted(alias: str) -> Any:
-    """The connection of the caller's transaction, or None."""
-    if asyncio._get_running_loop() is None:  # in an event loop Django runs no statements
-        for resource in list(_attached):
-            if resource.alias == alias and (transaction := resource._current()) is not None:
-                return transaction.connection_to(resource, may_enlist=_may_enlist.get())
-    return None
-
-
-def _own(alias: str) -> Any:
-    """The connection of this thread. If a branch still has it, the thread gets a new one."""
-    wrapper = BaseConnectionHandler.__getitem__(db.connections, alias)
-    if vars(wrapper).pop(_CLAIM, False):
-        wrapper = db.connections[alias] = db.connections.create_connection(alias)
-    return _guarded(wrapper)
-
-
-def _guarded(wrapper: Any) -> Any:
-    if _guard not in wrapper.execute_wrappers:
-        wrapper.execute_wrappers.insert(0, _guard)  # the application removes its own from the end
-    return wrapper
-
-
-def _refuse_other_handles(alias: str) -> None:
-    if any(resource.alias == alias and resource._is_in_any() for resource in list(_attached)):
+def _guard(connection: Connection, sql: object) -> None:
+    """Check a statement. The application may have kept a connection or a cursor, and so have bypassed the lookup."""
+    if _connection_for(connection) is not connection:
         raise UsageError(
-            f"the database {alias!r} is registered with another handle than that of this transaction, so the statement "
-            "would commit by itself: use one handle, and name it in the setting COORDLIB_HANDLE"
+            "this connection is not that of the current transaction: look it up again in django.db.connections"
         )
+    if connection.owner is not None:
+        return
+    alias = connection.wrapper.alias
+    is_foreign = any(resource.alias == alias and resource.is_in_any_transaction() for resource in _attached)
+    if (is_foreign or connection.is_in_view) and not (isinstance(sql, str) and _HARMLESS.match(sql)):
+        if is_foreign:
+            raise UsageError(
+                f"the database {alias!r} is registered with another cluster object than that of this transaction, so the "
+                "statement would commit independently: use only the one that the setting COORDLIB_HANDLE names"
+            )
+        connection.has_changes = True
 
 
-def _guard(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-    """See each statement. The application may have kept a connection or a cursor, and so has bypassed the lookup."""
-    wrapper = context["connection"]
-    may_write = not (isinstance(sql, str) and _READS.match(sql))
-    if _may_enlist.get():
-        enlisted = _enlisted(wrapper.alias)
-        if enlisted is None and vars(wrapper).get(_IS_TAKEN):
-            raise UsageError(
-                f"{HAS_ENDED}, or that this code is not in: look it up again in django.db.connections"
+def _watch_request(view: View, atomic_aliases: list[str]) -> View:
+    """Record which `atomic()` blocks are those of `ATOMIC_REQUESTS`. A transaction never takes over any other block."""
+    if not atomic_aliases:
+        return view
+
+    @wraps(view)
+    def watched(*arguments: Any, **options: Any) -> Any:
+        connections = [each for each in map(Connection.of_thread, atomic_aliases) if not each.depth]
+        for connection in connections:
+            connection.is_in_view, connection.has_changes = True, False
+        try:
+            return view(*arguments, **options)
+        finally:
+            for connection in connections:
+                connection.is_in_view = False
+
+    return watched
+
+
+def explain_early_release(aliases: Iterable[str]) -> str:
+    """If the caller is in an `atomic()` block of one of these databases, explain why a lock must not end there."""
+    is_in_loop = asyncio._get_running_loop() is not None
+    for alias in aliases:
+        connection = _last_used.get({}).get(alias) if is_in_loop else Connection.of_thread(alias)
+        if connection is not None and connection.owner is None and connection.depth:
+            return (
+                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder could "
+                "read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view with "
+                "@transaction.non_atomic_requests. Or register the database, and replace the block by a transaction, which "
+                "keeps its locks until it has committed: `with cluster.transaction(), cluster.lock(name):` also works with "
+                "ATOMIC_REQUESTS"
             )
-        if enlisted not in (None, wrapper):
-            raise UsageError(
-                "this connection is not that of the current transaction: look it up again in django.db.connections"
-            )
-        if enlisted is None and may_write:
-            _refuse_other_handles(wrapper.alias)
-    if wrapper.atomic_blocks and may_write:
-        vars(wrapper)[_WRITTEN_IN] = wrapper.atomic_blocks[0]
-    return execute(sql, params, many, context)
+    return ""

@@ -357,11 +357,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
 
     def _connect(self) -> Connection:
         if self._custom_connect is None:
-            connection = pymysql_internals.connect(**self._parameters)
+            connection = pymysql_internals.connect(pymysql.connect, **self._parameters)
         else:
             connection = self._call_connect(self._custom_connect, self._parameters)
         try:
-            with watching(self._fileno(connection), ANSWER_S):
+            with watching(self.fileno(connection), ANSWER_S):
                 # XA START fails inside a transaction, and without autocommit any SELECT begins one.
                 connection.autocommit(True)
                 if self._configure is not None:
@@ -377,7 +377,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         if connection.open:
             connection.close()
 
-    def _fileno(self, connection: Connection) -> int:
+    def fileno(self, connection: Connection) -> int:
         return pymysql_internals.fileno(connection)
 
 
@@ -437,6 +437,13 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
     @property
     def is_connected(self) -> bool:
         return self.connection.open
+
+    def detach(self) -> bool:
+        """Take the socket away from the application's connection, because a prepared branch must keep it. Return False."""
+        invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
+        self.connection = pymysql_internals.reclaim(self.connection)
+        self._give_back = Connection.close  # it has the application's settings, so the resource cannot use it
+        return False
 
     def has_snapshot(self) -> bool:
         # The server does not report this. Even an INSERT takes the snapshot if one of its triggers reads.

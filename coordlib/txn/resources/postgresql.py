@@ -85,6 +85,10 @@ _STATE_OF_SERVER: Final = (
     "current_setting('fsync'), pg_is_in_recovery()::text, pg_backend_pid()::text, "
     f"(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text, {_SYSTEM}"
 )
+_ROLES: Final = (
+    "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
+    "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
+)
 _PREPARED: Final = (
     "SELECT gid, transaction::text, owner::text, prepared::text FROM pg_prepared_xacts "
     f"WHERE database = current_database() AND starts_with(gid, '{FORMAT_ID}_') ORDER BY gid"
@@ -290,9 +294,15 @@ class PostgreSQL(
         """
         Like `enlist`, but for a library such as SQLAlchemy that needs the driver's `commit()` and `rollback()` to work.
 
-        The library must not let the application end this transaction.
+        The library must not let the application end this transaction. If its listeners have already begun one, for example
+        to set a search path, the branch continues that.
         """
-        return self._start(PsycopgConnection(connection, is_guarded=False), gtid, bqual, remaining_s)
+        branch = PostgreSQLBranch(self, self._wrap(connection), gtid, self.check_bqual(bqual), remaining_s)
+        self.run(branch.begin_gen(may_continue=True))
+        return branch
+
+    def _wrap(self, connection: Any) -> DriverConnection:
+        return PsycopgConnection(connection, is_guarded=False)
 
     def _begin_on(
         self, connection: DriverConnection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -402,7 +412,7 @@ class PostgreSQL(
     def _close(self, connection: DriverConnection) -> None:
         connection.close()
 
-    def _fileno(self, connection: DriverConnection) -> int:
+    def fileno(self, connection: DriverConnection) -> int:
         return connection.fileno()
 
 
@@ -460,13 +470,14 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         """Finish the branch on one of the resource's own connections."""
         raise NotImplementedError
 
-    def begin_gen(self) -> Flow[None]:
+    def begin_gen(self, *, may_continue: bool = False) -> Flow[None]:
         connection, name = self._connection, self.resource.name
         if connection.is_autocommit:
             raise UsageError(
                 f"a connection to {name!r} is in autocommit mode: set autocommit = False before enlisting"
             )
-        if self.is_connected and connection.status != TransactionStatus.IDLE:
+        continues = may_continue and connection.status == TransactionStatus.INTRANS
+        if self.is_connected and connection.status != TransactionStatus.IDLE and not continues:
             raise UsageError(
                 f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its own: "
                 "commit or roll back before enlisting"
@@ -475,7 +486,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         try:
             server = yield from self.resource.inspect_gen(connection)
             self._system = server.system
-            yield from connection.begin(self._settings(server))
+            yield from (connection.execute if continues else connection.begin)(self._settings(server))
         except BaseException as error:
             self._unwatch()
             if not isinstance(error, ConfigError):
@@ -628,11 +639,12 @@ class PostgreSQLBranch(_Branch):
 
     connection: psycopg.Connection[Any]
 
-    def detach(self) -> None:
-        """Leave the connection of a prepared branch to its owner. One of the resource's connections will finish the branch."""
+    def detach(self) -> bool:
+        """Leave the connection of a prepared branch to its owner, and return True. The resource will finish the branch."""
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self._unwatch()
         self._is_detached = True
+        return True
 
     def has_snapshot(self) -> bool:
         return self.resource.run(self._has_snapshot_gen())
@@ -666,9 +678,9 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
 
     connection: psycopg.AsyncConnection[Any]
 
-    def begin_gen(self) -> Flow[None]:
+    def begin_gen(self, *, may_continue: bool = False) -> Flow[None]:
         self._loop = asyncio.get_running_loop()
-        return super().begin_gen()
+        return super().begin_gen(may_continue=may_continue)
 
     async def ahas_snapshot(self) -> bool:
         return await arun(self._has_snapshot_gen())
@@ -691,13 +703,32 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
 
 def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
     try:
-        yield from connection.execute(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
+        yield from _execute_as_owner_gen(
+            connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'"
+        )
     except pg.UndefinedObject:
         was_committed = yield from _was_committed_gen(connection, bqual)
         return Finish.found(was_committed, commit)
     except pg.ObjectNotInPrerequisiteState as exc:
         raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
     return Finish.DONE
+
+
+def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
+    """Run a statement on a prepared transaction. Its owner is the role that the application had chosen, such as a tenant's."""
+    try:
+        yield from connection.execute(sql)
+    except pg.InsufficientPrivilege:
+        ((as_owner, as_before, backend_pid),) = yield from connection.execute(_ROLES % gid)
+        # Behind a pooler, each of these statements could reach another server connection.
+        if connection.backend_pid != int(backend_pid):
+            raise
+        yield from connection.execute(as_owner or as_before)
+        try:
+            yield from connection.execute(sql)
+        finally:
+            if connection.status == TransactionStatus.IDLE:
+                yield from connection.execute(as_before)
 
 
 def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool | None]:

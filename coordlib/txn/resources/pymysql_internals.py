@@ -19,10 +19,10 @@ else:
     Connection = pymysql.connections.Connection
 
 
-def connect(**parameters: Any) -> Connection:
-    """Like `pymysql.connect`, but `connect_timeout` is 5 s by default and also covers the wait for the server's greeting."""
+def connect(dial: Callable[..., Connection], /, **parameters: Any) -> Connection:
+    """Call `pymysql.connect` or a wrapper of it. `connect_timeout` is 5 s by default, and also covers the server's greeting."""
     timeout_s = parameters.get("connect_timeout", CONNECT_S)
-    connection = pymysql.connect(**{"connect_timeout": timeout_s, "read_timeout": timeout_s, **parameters})
+    connection = dial(**{"connect_timeout": timeout_s, "read_timeout": timeout_s, **parameters})
     if "read_timeout" not in parameters:
         vars(connection)["_read_timeout"] = None  # it must not limit statements
     return connection

@@ -1,45 +1,41 @@
-"""SQLAlchemy 2: sessions with `twophase=True`, and connections, over PostgreSQL (psycopg) and MariaDB (PyMySQL).
+"""
+SQLAlchemy 2: sessions and connections, over PostgreSQL (psycopg or asyncpg) and MariaDB (PyMySQL).
 
-SQLAlchemy can prepare and commit, but it records no decision, and names each connection's transaction at random. After a
-crash between the two steps nobody knows which transactions belong together.
+SQLAlchemy's own two-phase commit records no decision, and names its transactions at random, so it is not used. An enlisted
+session runs an ordinary transaction instead. When it takes a connection, a listener begins a branch of the PostgreSQL or
+MariaDB adapter there. Once the database has ended the transaction, the session commits or rolls back too, which only updates
+its objects and calls its listeners. A commit by the application is refused, and makes the branch vote no.
 
-So this module replaces the two-phase methods of the engine's dialect. For coordlib's branches they call this package's
-PostgreSQL or MariaDB adapter. Other transactions work as before. SQLAlchemy still does its own flushes and events.
-
-SQLAlchemy's own prepare only flushes and calls listeners, and sends nothing. So it can run before the vote, inside of the
-transaction: see `SQLAlchemyBranch.seal`.
-
-An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run the same
-way, on connections from `bridges`.
-
-The application must not commit such a session itself: the commit is refused, and the branch votes NO.
+An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in the same
+way on the connections of `bridges`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
+import warnings
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import copy_context
+from enum import Enum, auto
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
-from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.ops.parallel import Stages
+from coordlib.ops.pool import start_thread
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import text_of
-from coordlib.txn.resources.common import LoopBranch, Phase, ResourceBase, missing_driver
+from coordlib.txn.resources import sqlalchemy_internals as internals
+from coordlib.txn.resources.common import CONNECT_S, LoopBranch, Phase, ResourceBase, cleaning_up
+from coordlib.txn.resources.orm import CurrentTransaction, Ending, OrmBranch, connect_within, watching_if_open
+from coordlib.txn.resources.sqlalchemy_internals import await_only, greenlet_spawn
+from coordlib.txn.resources.watchdog import connect_in_time
 
-try:
-    from sqlalchemy import exc as sa_errors
-except ImportError as exc:  # pragma: no cover - the test environment has it
-    raise missing_driver(__name__, "SQLAlchemy 2", "sqlalchemy") from exc
+# isort: split
 from sqlalchemy import event
-from sqlalchemy.engine import Connection, Engine, TwoPhaseTransaction
-from sqlalchemy.orm import Session
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 if TYPE_CHECKING:  # it needs greenlet, which blocking applications may lack
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
@@ -48,16 +44,12 @@ __all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemy
 
 T = TypeVar("T")
 
-log = logging.getLogger("coordlib")
-
 _SESSION_OPTIONS: Final[dict[str, Any]] = {
-    "twophase": True,
     "expire_on_commit": False,
-    "close_resets_only": False,  # or a late statement would begin a transaction that nobody ends
+    "close_resets_only": False,  # otherwise a late statement would begin a transaction that is never ended
 }
-
-_beginning: ContextVar[SQLAlchemyBranch | None] = ContextVar("coordlib_beginning", default=None)
-"""The branch for which SQLAlchemy is beginning a transaction now."""
+_BRANCH: Final = "coordlib_branch"
+"""The key of the branch in the `info` of an enlisted session, and in the execution options of its connection."""
 
 
 class _EngineResource(ResourceBase):
@@ -66,7 +58,7 @@ class _EngineResource(ResourceBase):
     _DRIVERS: ClassVar[tuple[str, ...]]
     _OPTIONS: ClassVar[set[str]]
 
-    def __init__(self, name: str, engine: Engine, options: dict[str, Any]) -> None:
+    def __init__(self, name: str, engine: Engine, connect_timeout: int, options: dict[str, Any]) -> None:
         super().__init__(name)
         driver = f"{engine.dialect.name}+{engine.dialect.driver}"
         if driver not in self._DRIVERS:
@@ -78,39 +70,59 @@ class _EngineResource(ResourceBase):
             raise ConfigError(
                 f"{name!r} does not take {', '.join(others)}: it uses the engine's connections, so configure the engine"
             )
+        if type(connect_timeout) is not int or connect_timeout < 1:
+            raise ConfigError(
+                f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}"
+            )
         self._engine = engine
+        self._connect_timeout = connect_timeout
         self._adapter = self._make_adapter(options)
-        _Methods.install(engine.dialect)
+        self._find_transaction: Callable[[], CurrentTransaction | None] = lambda: None
+        connect = partial(connect_within, connect_timeout, engine.dialect.driver)
+        internals.wrap_connecting(engine, connect, self._create_in_time, self._watching)
+        event.listen(engine, "commit", self._on_commit)
+        event.listen(engine, "rollback", self._on_rollback)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r} over {self._adapter!r}>"
+
+    # -- the two flavours differ in these
 
     def _make_adapter(self, options: dict[str, Any]) -> Any:
         raise NotImplementedError
 
-    def _connection_of(self, pooled: Any) -> Any:
-        """A connection of the engine's pool, as the adapter takes it."""
-        return pooled.driver_connection
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        """Call the engine's `creator`, and raise `TimeoutError` if it takes longer than `connect_timeout`."""
+        raise NotImplementedError
 
     def _call(self, method: Callable[..., T], *arguments: object) -> T:
         """Call a method of the adapter that opens connections of its own."""
         return method(*arguments)
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} over {self._adapter!r}>"
+    # -- the resource
+
+    def attach(self, find_transaction: Callable[[], CurrentTransaction | None], _: object) -> None:
+        """See `Django.attach`."""
+        self._find_transaction = find_transaction
 
     def open(self, cluster: bytes) -> None:
+        super().open(cluster)
         self._adapter.open(cluster)
-        self._cluster = cluster
 
     def close(self) -> None:
+        """Close the resource's own connections. The engine's pool is left alone."""
         self._adapter.close()
 
     def is_conflict(self, error: BaseException) -> bool:
         """See `PostgreSQL.is_conflict` and `MariaDB.is_conflict`. SQLAlchemy wraps their errors."""
-        while isinstance(error, sa_errors.DBAPIError | BranchFailed):
-            cause = error.orig if isinstance(error, sa_errors.DBAPIError) else error.__cause__
+        while isinstance(error, DBAPIError | BranchFailed):
+            cause = error.orig if isinstance(error, DBAPIError) else error.__cause__
             if cause is None:
                 return False
             error = cause
-        return _sqlstate_of(error).startswith("40") or bool(self._adapter.is_conflict(error))
+        return (getattr(error, "sqlstate", "") or "").startswith("40") or bool(
+            self._adapter.is_conflict(error)
+        )
 
     def prepared(self) -> list[PreparedBranch]:
         return list(self._call(self._adapter.prepared))
@@ -119,58 +131,114 @@ class _EngineResource(ResourceBase):
         finish: Finish = self._call(self._adapter.finish, branch, commit)
         return finish
 
+    # -- the engine's connections
 
-def _sqlstate_of(error: BaseException | None) -> str:
-    return getattr(error, "sqlstate", None) or ""
+    def owns(self, connection: Connection) -> bool:
+        """Return True if a connection is from this engine, or from a copy that `execution_options()` has made."""
+        return connection.engine.pool is self._engine.pool
+
+    def begin_on(
+        self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> Any:
+        """Begin a branch of the adapter, and raise its errors as SQLAlchemy does."""
+        enlist = getattr(self._adapter, "enlist_managed", self._adapter.enlist)
+        try:
+            return enlist(connection.connection.dbapi_connection, gtid, bqual, remaining_s)
+        except BaseException as error:
+            internals.raise_wrapped(connection, error)
+
+    def _watching(self, connection: object) -> AbstractContextManager[None]:
+        return watching_if_open(partial(self._adapter.fileno, connection), self._connect_timeout)
+
+    def _create_in_time(self, creator: Callable[[], Any]) -> Any:
+        try:
+            return self._call_creator(creator)
+        except TimeoutError as error:
+            message = f"connecting to {self.name!r} timed out (connect_timeout={self._connect_timeout})"
+            raise self._engine.dialect.loaded_dbapi.OperationalError(message) from error
+
+    def _on_commit(self, connection: Connection) -> None:
+        try:
+            if (branch := connection.get_execution_options().get(_BRANCH)) is not None:
+                branch.handle_commit()
+            elif (transaction := self._find_transaction()) is not None and transaction.is_open:
+                warnings.warn(
+                    f"a session or connection commits on the engine of {self.name!r} without having been enlisted, so the "
+                    "current transaction cannot roll its work back. Call tx.enlist(resource, using=session) first, or use "
+                    "a transaction with propagation='requires_new' for work that is meant to be independent",
+                    RuntimeWarning,
+                    stacklevel=1,
+                )
+        except BaseException:
+            # After a failed commit, SQLAlchemy may return the connection to the pool without rolling it back.
+            connection.invalidate()
+            raise
+
+    def _on_rollback(self, connection: Connection) -> None:
+        if (branch := connection.get_execution_options().get(_BRANCH)) is not None:
+            branch.handle_rollback(connection)
 
 
 class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
     """
-    An engine's database as a resource. Recovery opens its own connections through the engine.
+    The database of a SQLAlchemy engine as a resource.
+
+    ```python
+    orders = cluster.resource(SQLAlchemy("orders", engine))
+    with cluster.transaction() as tx:
+        tx.enlist(orders).add(Order(number="o-1"))
+    ```
 
     Args:
-        name: The same on every node that reaches this database.
-        engine: For `postgresql+psycopg`; or for `mariadb+pymysql` or `mysql+pymysql`, if the server is MariaDB.
-        options: For `PostgreSQL` or `MariaDB`: `is_durable`, `has_markers`, `idle_max`.
+        name: The name of the resource, which must be the same in every process that uses this database.
+        engine: For `postgresql+psycopg`, or for `mariadb+pymysql` or `mysql+pymysql` if the server is MariaDB.
+        connect_timeout: The number of seconds that the engine may take to connect, unless its URL or `connect_args` set a
+            timeout. It also limits `pool_pre_ping` and a `creator`, which is called on another thread for that purpose.
+        options: As for `PostgreSQL` or `MariaDB`: `is_durable`, `has_markers` and `idle_max`.
 
     Raises:
-        ConfigError: The engine has another dialect or driver, or there is another option.
+        ConfigError: The engine has another dialect or driver, or an option is unknown.
     """
 
     _DRIVERS = ("postgresql+psycopg", "mariadb+pymysql", "mysql+pymysql")
     _OPTIONS = {"is_durable", "has_markers", "idle_max"}
 
-    def __init__(self, name: str, engine: Engine, **options: Any) -> None:
+    def __init__(
+        self, name: str, engine: Engine, *, connect_timeout: int = CONNECT_S, **options: Any
+    ) -> None:
         if not isinstance(engine, Engine):
             raise FlavourError(
                 f"resource {name!r} takes an Engine, got {type(engine).__name__}; for an AsyncEngine use AsyncSQLAlchemy"
             )
         self.engine = engine
-        super().__init__(name, engine, options)
+        super().__init__(name, engine, connect_timeout, options)
 
     def _make_adapter(self, options: dict[str, Any]) -> Any:
         def connect() -> Any:
             pooled = self.engine.pool.recreate().connect()  # the engine's own pool may be exhausted
             connection = pooled.driver_connection
-            pooled.detach()  # take it out of the engine's pool
+            pooled.detach()
             return connection
 
         if self.engine.dialect.name == "postgresql":
             from coordlib.txn.resources.postgresql import PostgreSQL
 
-            return PostgreSQL(self.name, connect=connect, **options)
+            return PostgreSQL(self.name, connect=connect, connect_timeout=None, **options)
         from coordlib.txn.resources.mariadb import MariaDB
 
-        return MariaDB(self.name, connect=connect, **options)
+        return MariaDB(self.name, connect=connect, connect_timeout=None, **options)
+
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        return connect_in_time(creator, lambda late: late.close(), self._connect_timeout)
+
+    def resolve(self, target: object) -> object:
+        """Return the session that a `scoped_session` stands for in this thread or request, and anything else unchanged."""
+        return target() if isinstance(target, scoped_session) else target
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLAlchemyBranch:
-        """Begin a branch with a new session (`session`). It is closed when the branch has ended; its objects stay loaded."""
+        """Begin a branch with a new session. That is closed when the branch ends, and its objects stay loaded."""
         session = Session(self.engine, **_SESSION_OPTIONS)
-        try:
-            return SQLAlchemyBranch(self, session, gtid, bqual, remaining_s, owns_session=True)
-        except BaseException:
-            session.close()
-            raise
+        return SQLAlchemyBranch(self, session, gtid, bqual, remaining_s, owns_session=True)
 
     def enlist(
         self, target: Session | Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -179,66 +247,70 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         Begin a branch on the application's session or connection.
 
         Raises:
-            UsageError: It is in a transaction, lacks `twophase=True`, or uses another engine.
+            UsageError: It is in a transaction, or it is a connection of another engine.
         """
         if not isinstance(target, Session | Connection):
-            raise FlavourError(f"enlist() takes a Session or a Connection, got {type(target).__name__}")
+            raise FlavourError(
+                f"enlist() takes a Session, a scoped_session or a Connection, got {type(target).__name__}"
+            )
         return SQLAlchemyBranch(self, target, gtid, bqual, remaining_s, owns_session=False)
 
 
 class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
     """
-    `SQLAlchemy` for an `AsyncEngine`. Recovery connects as the engine does, in an event loop of its own.
+    Like `SQLAlchemy`, but for an `AsyncEngine`. Recovery connects as the engine does, in an event loop of its own.
 
     Args:
         engine: For `postgresql+psycopg` or `postgresql+asyncpg`. psycopg must be installed for both.
-        options: For `PostgreSQL`: `is_durable`.
+        options: As for `PostgreSQL`: `is_durable`.
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
     _OPTIONS = {"is_durable"}
 
-    def __init__(self, name: str, engine: AsyncEngine, **options: Any) -> None:
+    def __init__(
+        self, name: str, engine: AsyncEngine, *, connect_timeout: int = CONNECT_S, **options: Any
+    ) -> None:
         if not hasattr(engine, "sync_engine"):
             raise FlavourError(
                 f"resource {name!r} takes an AsyncEngine, got {type(engine).__name__}; for an Engine use SQLAlchemy"
             )
         self.engine = engine
-        super().__init__(name, engine.sync_engine, options)
+        super().__init__(name, engine.sync_engine, connect_timeout, options)
 
     def _make_adapter(self, options: dict[str, Any]) -> Any:
         from coordlib.txn.resources.bridges import BridgedPostgreSQL
 
         return BridgedPostgreSQL(self.name, self._engine, **options)
 
-    def _connection_of(self, pooled: Any) -> Any:
-        return pooled.dbapi_connection
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        return await_only(asyncio.wait_for(greenlet_spawn(creator), self._connect_timeout))
 
     def _call(self, method: Callable[..., T], *arguments: object) -> T:
-        if asyncio._get_running_loop() is None:
+        def call() -> T:
             return asyncio.run(greenlet_spawn(method, *arguments))
-        with ThreadPoolExecutor(1) as thread:  # the first use has come before the registration was done
-            return thread.submit(self._call, method, *arguments).result()
+
+        return call() if asyncio._get_running_loop() is None else start_thread(call, "coordlib-io").result()
+
+    def resolve(self, target: object) -> object:
+        """Like `SQLAlchemy.resolve`, but for an `async_scoped_session`."""
+        from sqlalchemy.ext.asyncio import async_scoped_session
+
+        return target() if isinstance(target, async_scoped_session) else target
 
     def begin(self, *arguments: object) -> NoReturn:
-        """Refused: see `abegin`."""
+        """Raise `FlavourError`, because only `abegin` works."""
         raise FlavourError(f"{self.name!r} is asynchronous: enlist it in a transaction of an AsyncCluster")
 
     async def abegin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncSQLAlchemyBranch:
-        """See `SQLAlchemy.begin`."""
+        """Like `SQLAlchemy.begin`, but with an `AsyncSession`."""
         from sqlalchemy.ext.asyncio import AsyncSession
 
         session = AsyncSession(self.engine, **_SESSION_OPTIONS)
-        try:
-            branch = await greenlet_spawn(
-                SQLAlchemyBranch, self, session.sync_session, gtid, bqual, remaining_s, owns_session=True
-            )
-        except BaseException:
-            await session.close()
-            raise
-        return AsyncSQLAlchemyBranch(branch, session)
+        branch = SQLAlchemyBranch(self, session.sync_session, gtid, bqual, remaining_s, owns_session=True)
+        return AsyncSQLAlchemyBranch(branch, session, remaining_s)
 
     async def aenlist(
         self,
@@ -247,7 +319,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         bqual: bytes,
         remaining_s: Callable[[], float],
     ) -> AsyncSQLAlchemyBranch:
-        """See `SQLAlchemy.enlist`."""
+        """Like `SQLAlchemy.enlist`, but for an asynchronous session or connection."""
         blocking = getattr(target, "sync_session", None) or getattr(target, "sync_connection", None)
         if blocking is None:
             raise FlavourError(
@@ -256,7 +328,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         branch = await greenlet_spawn(
             SQLAlchemyBranch, self, blocking, gtid, bqual, remaining_s, owns_session=False
         )
-        return AsyncSQLAlchemyBranch(branch, target)
+        return AsyncSQLAlchemyBranch(branch, target, remaining_s)
 
 
 class AsyncSQLAlchemyBranch(LoopBranch):
@@ -264,12 +336,18 @@ class AsyncSQLAlchemyBranch(LoopBranch):
     A branch on an asynchronous session or connection. Its other attributes are those of the blocking branch.
 
     Attributes:
-        session: The session or the connection, for the application.
+        session: The application's session or connection.
     """
 
-    def __init__(self, branch: SQLAlchemyBranch, session: AsyncSession | AsyncConnection) -> None:
+    def __init__(
+        self,
+        branch: SQLAlchemyBranch,
+        session: AsyncSession | AsyncConnection,
+        remaining_s: Callable[[], float],
+    ) -> None:
         self.session = session
         self._blocking = branch
+        self._remaining_s = remaining_s
         self._loop = asyncio.get_running_loop()
 
     def __repr__(self) -> str:
@@ -306,13 +384,22 @@ class AsyncSQLAlchemyBranch(LoopBranch):
         await greenlet_spawn(self._blocking.rollback)
 
 
-class SQLAlchemyBranch:
+class _Stage(Enum):
+    """How far a branch has come, as SQLAlchemy sees it."""
+
+    OPEN = auto()
+    SEALED = auto()  # the session has flushed for the last time
+    ENDED = auto()  # the database has ended or prepared the transaction, and SQLAlchemy may follow
+    ABANDONED = auto()  # the background finishes the branch, and the application must roll back
+
+
+class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     """
     A branch on a session or a connection.
 
     Attributes:
         session: The session, if there is one.
-        connection: For statements of the application that bypass the session.
+        connection: The connection, which is None until the session takes one.
     """
 
     def __init__(
@@ -325,293 +412,242 @@ class SQLAlchemyBranch:
         *,
         owns_session: bool,
     ) -> None:
-        self.resource = resource
-        self._gtid = gtid
-        self._bqual = resource.check_bqual(bqual)
-        self._remaining_s = remaining_s
-        self._owns_session = owns_session
-        self._branch: Any = None  # the adapter's
-        self._context = copy_context()  # it is in the transaction
-        self._is_sealed = False  # SQLAlchemy has prepared, or does so now
-        self._failure: Exception | None = None  # of a flush or a listener
-        self._has_ended = False  # SQLAlchemy knows that the transaction has ended
-        self._is_abandoned = False  # the application tells SQLAlchemy, by a rollback
-        self.session: Session | None = None
-        self._begin(target)
-
-    def __repr__(self) -> str:
-        return f"<branch of {text_of(self._gtid)} in {self.resource.name!r}>"
-
-    @property
-    def bqual(self) -> bytes:
-        return self._bqual if self._branch is None else self._branch.bqual
-
-    def _begin(self, target: Session | Connection) -> None:
-        engine, name = self.resource._engine, self.resource.name
+        super().__init__(resource, gtid, bqual, remaining_s)
+        self.session = target if isinstance(target, Session) else None
+        self.connection: Connection | None = None
+        self.is_orm = self.session is not None
+        self._target = target
+        self._owns_session = self._must_close = owns_session
+        self._was_twophase = self.session is not None and self.session.twophase
+        self._context = copy_context()  # it is inside the transaction
+        self._stage = _Stage.OPEN if self.is_orm else _Stage.SEALED
+        self._failure: Exception | None = None  # why the branch cannot commit
+        self._unreported: Exception | None = (
+            None  # an error of the last flush, which `close()` could not raise
+        )
+        self._unannounced: Session | None = (
+            None  # it has left the branch, and its listeners still need the outcome
+        )
+        self._check_target(target)
+        self._transaction = target.begin()
         if isinstance(target, Session):
-            if not target.twophase:
-                raise UsageError(f"a session enlisted with {name!r} needs Session(..., twophase=True)")
-            self.session = target
-        elif target.engine.dialect is not engine.dialect:
-            raise UsageError(f"a connection enlisted with {name!r} must be from its engine")
-        if target.in_transaction():
-            raise UsageError(
-                f"a {type(target).__name__} enlisted with {name!r} is in a transaction already: commit or roll back first"
-            )
-        token = _beginning.set(self)
-        try:
-            if isinstance(target, Session):
-                self.connection = target.connection(bind_arguments={"bind": engine})
-                event.listen(target, "after_begin", self._refuse_another)
-            else:
-                self.connection = target
-                target.begin_twophase()
-        finally:
-            _beginning.reset(token)
-        transaction = self.connection.get_transaction()
-        if self._branch is None or not isinstance(transaction, TwoPhaseTransaction):
-            raise UsageError(
-                f"{name!r} could not begin a two-phase transaction on the enlisted {type(target).__name__}"
-            )
-        self._transaction = transaction
-        self._target: Any = self.session if self.session is not None else transaction
-
-    def _refuse_another(self, session: Session, transaction: object, connection: Connection) -> None:
-        """Refuse a second connection. SQLAlchemy would prepare its transaction under a name that recovery does not know."""
-        if connection is self.connection or self._has_ended or self._is_abandoned:
+            target.twophase = False
+            target.info[_BRANCH] = self
+            vars(target)["close"] = self._close_session
             return
-        if self._branch.phase is Phase.ENDED:
-            why = "was committed, rolled back or closed: leave that to the transaction, or use begin_nested()"
-        else:
-            why = "used another engine: use one session for each engine"
-        raise UsageError(f"a session enlisted with {self.resource.name!r} {why}")
+        try:
+            self.begin_on(target)
+        except BaseException:
+            self._release(Ending.ROLLED_BACK)
+            raise
 
-    def begin_on(self, pooled: Any) -> None:
-        """Begin the adapter's branch on a connection of the pool. SQLAlchemy calls this."""
-        adapter = self.resource._adapter
-        enlist = getattr(adapter, "enlist_managed", adapter.enlist)
-        self._branch = enlist(
-            self.resource._connection_of(pooled), self._gtid, self._bqual, self._remaining_s
+    def _check_target(self, target: Session | Connection) -> None:
+        name, bind = self.resource.name, target.bind if isinstance(target, Session) else target
+        if isinstance(bind, Connection) and not self.resource.owns(bind):
+            raise UsageError(f"a connection enlisted with {name!r} must be from its engine")
+        if target.in_transaction() or (isinstance(bind, Connection) and bind.in_transaction()):
+            raise UsageError(
+                f"a {type(target).__name__} enlisted with {name!r} is in a transaction already: enlist it before its first "
+                "use, or commit or roll back first"
+            )
+        if isinstance(target, Session) and _BRANCH in target.info:
+            raise UsageError(f"a session enlisted with {name!r} still belongs to another transaction")
+
+    def _unlink(self) -> None:
+        """Make the session or connection an ordinary one again."""
+        if self.connection is not None:
+            self.connection.execution_options(**{_BRANCH: None})
+        if self.session is not None:
+            self.session.twophase = self._was_twophase
+            del self.session.info[_BRANCH], vars(self.session)["close"]
+
+    # -- called by SQLAlchemy
+
+    def begin_on(self, connection: Connection) -> None:
+        """Begin the adapter's branch on the connection that the session has just taken."""
+        if connection is self.connection and self._failure is None:
+            return  # it has begun a savepoint
+        try:
+            with self._recording_failure():
+                if self._failure is not None:
+                    raise self._ended_by_application()
+                if self.connection is not None or not self.resource.owns(connection):
+                    raise self._misuse("used another engine: use one session for each engine")
+                self.connection = connection.execution_options(**{_BRANCH: self})
+                self._branch = self.resource.begin_on(connection, self.gtid, self.bqual, self._remaining_s)
+        except BaseException:
+            connection.invalidate()  # the session keeps it, and would run its next statement outside of the branch
+            raise
+
+    def handle_before_commit(self, session: Session) -> None:
+        if (self._stage is _Stage.OPEN or self._failure is not None) and not session.in_nested_transaction():
+            self.handle_commit()
+
+    def handle_commit(self) -> None:
+        if self._stage is not _Stage.ENDED:
+            error = self._misuse("was committed by the application: leave that to the transaction")
+            self._failure = self._failure or error
+            if self.session is None:
+                self.handle_end()
+            raise error
+
+    def handle_rollback(self, connection: Connection) -> None:
+        if self._stage is _Stage.ENDED or self._branch is None:
+            return
+        if self._stage is not _Stage.ABANDONED and self._branch.phase is Phase.ACTIVE:
+            self._branch.rollback()
+        if not self._branch.is_connected:
+            connection.invalidate()
+        if self.session is None:
+            self.handle_end()
+
+    def handle_end(self) -> None:
+        if self._stage is _Stage.ABANDONED:
+            self._unlink()
+        elif self._stage is not _Stage.ENDED:
+            self._failure = self._failure or self._ended_by_application()
+
+    def _close_session(self) -> None:
+        """Replace `Session.close`, which would roll back. Frameworks close their sessions before a callee has voted."""
+        assert self.session is not None
+        if not self.is_callee or self._stage is _Stage.ABANDONED:
+            type(self.session).close(self.session)
+            return
+        self._must_close = True
+        if self.needs_seal:
+            # This cannot wait, because listeners and Flask-SQLAlchemy's choice of an engine may need the request.
+            try:
+                self.seal()
+            except Exception as error:
+                self._unreported = error
+
+    def _ended_by_application(self) -> UsageError:
+        return self._misuse(
+            "was committed, rolled back or closed: leave that to the transaction, or use begin_nested()"
         )
 
-    # -- called by commit
+    def _misuse(self, what: str) -> UsageError:
+        return UsageError(f"a {type(self._target).__name__} enlisted with {self.resource.name!r} {what}")
+
+    @contextmanager
+    def _recording_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self._failure = self._failure or error
+            raise
+
+    # -- the commit protocol
+
+    @property
+    def _can_commit(self) -> bool:
+        return self._failure is None and (self._branch is None or self._branch.phase is Phase.ACTIVE)
 
     @property
     def needs_flush(self) -> bool:
         session = self.session
-        if session is None or self._failure is not None or self._branch.phase is not Phase.ACTIVE:
-            return False
+        if session is None or not self._can_commit:
+            return self._unreported is not None
         return bool(session.new or session.dirty or session.deleted)
 
     def flush(self) -> None:
         assert self.session is not None
-        self._call(self.session.flush)
+        if self._unreported is not None:
+            raise self._unreported
+        with self._recording_failure():
+            self.session.flush()
 
     @property
     def needs_seal(self) -> bool:
-        return not self._is_sealed and self._failure is None and self._branch.phase is Phase.ACTIVE
+        return self._stage is _Stage.OPEN and self._can_commit
 
     def seal(self) -> None:
-        """Let SQLAlchemy prepare: it calls the listeners of `before_commit`, and flushes for the last time."""
-        self._is_sealed = True
-        self._call(self._target.prepare)
-
-    def _call(self, method: Callable[[], None]) -> None:
-        """Call a method that runs code of the application. After an error the vote is NO."""
-        try:
-            method()
-        except Exception as error:
-            self._failure = error
-            raise
-
-    def has_snapshot(self) -> bool:
-        return bool(self._branch.has_snapshot())
-
-    def prepare(self) -> Vote:
-        with self._voting():
-            vote: Vote = self._branch.prepare()
-        return self._voted(vote)
-
-    def commit_one_phase(self) -> None:
-        with self._voting():
-            self._branch.commit_one_phase()
-        self._end_in_sqlalchemy(commit=True)
-
-    def commit(self) -> None:
-        self._branch.commit()
-        self._end_in_sqlalchemy(commit=True)
-
-    def rollback(self) -> None:
-        self._branch.rollback()
-        self._end_in_sqlalchemy(commit=False)
-
-    def abandon(self) -> None:
-        """See `Branch`. The application's session refuses work until the application rolls it back or closes it."""
-        if not self._owns_session:
-            self._is_abandoned = True
-            self._branch.abandon()
+        assert isinstance(self._transaction, SessionTransaction)
+        self._stage = _Stage.SEALED
+        with self._recording_failure():
+            internals.seal(self._transaction)
 
     def in_stages(self, method: str) -> Stages | None:
         """See `Branch`. A session that is not sealed has none, because its listeners may wait for anything."""
-        if self.needs_seal or not hasattr(self._branch, "in_stages"):
-            return None
-        stages = self._branch.in_stages(method)
-        return stages and (self._prepare_stages if method == "prepare" else self._commit_stages)(stages)
+        return None if self.needs_seal else super().in_stages(method)
 
-    def _prepare_stages(self, prepare: Stages) -> Stages:
-        with self._voting():
-            vote = yield from prepare
-        return self._voted(vote)
+    def commit(self) -> None:
+        super().commit()
+        self._announce(is_committed=True)
 
-    def _commit_stages(self, commit: Stages) -> Stages:
-        yield from commit
-        self._end_in_sqlalchemy(commit=True)
+    def rollback(self) -> None:
+        super().rollback()
+        self._announce(is_committed=False)
 
-    def _voted(self, vote: Vote) -> Vote:
-        if vote is Vote.READ_ONLY:
-            self._end_in_sqlalchemy(commit=True)
-        return vote
+    def abandon(self) -> None:
+        """See `Branch`. The application's session refuses work until the application rolls it back or closes it."""
+        if not self._owns_session and not self._is_released:
+            self._stage, self._failure = _Stage.ABANDONED, self._failure or self._ended_by_application()
+            if self._branch is not None:
+                self._branch.abandon()
 
-    @contextmanager
-    def _voting(self) -> Iterator[None]:
-        """A block for the vote of the adapter's branch. It is not entered if the application has failed."""
-        try:
-            if self.needs_seal:
-                # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
-                with suppress(Exception):  # it is kept in `_failure`
-                    self._context.run(self.seal)
-            if self._failure is not None or self._branch.phase is Phase.ENDED:
-                why = self._failure or "the application ended the transaction itself"
-                raise BranchFailed(
-                    f"the branch in {self.resource.name!r} was rolled back: {why}"
-                ) from self._failure
-            yield
-        except BaseException as error:
-            cause = error.__cause__
-            if isinstance(error, BranchFailed) and cause and _sqlstate_of(cause).startswith("23"):
-                error.for_caller = sa_errors.IntegrityError(None, None, cause)  # of a deferred constraint
-            self._abort()
-            raise
+    def _check(self) -> None:
+        if self.needs_seal:
+            # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
+            with suppress(Exception):  # it is kept in `_failure`
+                self._context.run(self.seal)
+        if not self._can_commit:
+            why = self._failure or "a flush has failed"
+            raise BranchFailed(
+                f"the branch in {self.resource.name!r} was rolled back: {why}"
+            ) from self._failure
 
-    def _abort(self) -> None:
-        if self._branch.phase is Phase.ACTIVE:
-            self._branch.rollback()
-        self._end_in_sqlalchemy(commit=False)
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        return IntegrityError(None, None, cause)
 
-    def _end_in_sqlalchemy(self, *, commit: bool) -> None:
-        """End SQLAlchemy's transaction object. The database has ended the transaction already, so nothing is sent."""
-        if self._has_ended or self._is_abandoned:
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        if self._stage is _Stage.ABANDONED:
             return
-        self._mark_ended()
-        is_failed = False
+        self._stage = _Stage.ENDED
         try:
-            if commit:
+            if not is_usable and self.connection is not None and not self.connection.closed:
+                self.connection.invalidate()
+            if ending is Ending.ROLLED_BACK:
+                self._target.rollback()
+            elif ending is Ending.COMMITTED and is_usable:
                 self._target.commit()
             else:
-                if not (
-                    self.connection.closed
-                    or (self._branch.phase is Phase.ENDED and self._branch.is_connected)
-                ):
-                    self.connection.invalidate()  # the engine's pool must not lend it again
-                self._target.rollback()
-        except Exception:
-            # It changes nothing about the outcome, so the caller must not get it.
-            is_failed = True
-            log.exception("a listener of SQLAlchemy failed", extra={"event": "transaction.hook-failed"})
+                # A rollback would expire the objects, and a commit would call the listeners too early.
+                self._transaction.close()
+                if self.session is not None:
+                    self.session.expunge_all()
+                    self._unannounced = self.session
+        except BaseException:
+            self._must_close = True  # a listener has failed, which leaves the session halfway
+            raise
         finally:
-            if self._owns_session or is_failed:
-                self._target.close()
+            self._unlink()
+            if self._must_close and self.session is not None:
+                self.session.close()
+        if ending is Ending.COMMITTED:
+            self._announce(is_committed=True)
 
-    def _mark_ended(self) -> None:
-        self._has_ended = True
-        if self.session is not None:
-            event.remove(self.session, "after_begin", self._refuse_another)
-
-    # -- called by SQLAlchemy
-
-    def handle_prepare(self) -> None:
-        if self._branch.phase is not Phase.ENDED and not self._is_sealed:
-            raise self._committed_by_application()
-
-    def handle_commit(self) -> None:
-        if not self._has_ended:
-            raise self._committed_by_application()
-
-    def _committed_by_application(self) -> UsageError:
-        return UsageError(
-            f"the application committed a session enlisted with {self.resource.name!r}: leave that to the transaction"
-        )
-
-    def handle_rollback(self) -> None:
-        if self._is_abandoned and not self._has_ended:
-            self._mark_ended()
-            self.connection.invalidate()  # the engine's pool must not lend it again
-        elif self._branch.phase is Phase.ACTIVE:
-            # The application may give up an active branch. After prepare, only the decision ends it.
-            self._branch.rollback()
+    def _announce(self, *, is_committed: bool) -> None:
+        session, self._unannounced = self._unannounced, None
+        if session is not None:
+            with cleaning_up(self.resource.name):
+                internals.announce_outcome(session, is_committed)
 
 
-class _Methods:
-    """Replacements for the two-phase methods of one dialect. For transactions that are not ours they call the originals."""
-
-    _installed: WeakKeyDictionary[Any, _Methods] = WeakKeyDictionary()
-
-    @classmethod
-    def install(cls, dialect: Any) -> None:
-        if dialect not in cls._installed:
-            cls._installed[dialect] = cls(dialect)
-
-    def __init__(self, dialect: Any) -> None:
-        self._begin = dialect.do_begin_twophase
-        self._prepare = dialect.do_prepare_twophase
-        self._commit = dialect.do_commit_twophase
-        self._rollback = dialect.do_rollback_twophase
-        self._create_xid = dialect.create_xid
-        dialect.create_xid = self.create_xid
-        dialect.do_begin_twophase = self.do_begin
-        dialect.do_prepare_twophase = self.do_prepare
-        dialect.do_commit_twophase = self.do_commit
-        dialect.do_rollback_twophase = self.do_rollback
-
-    def create_xid(self) -> Any:
-        branch = _beginning.get()
-        return self._create_xid() if branch is None else _Xid(branch)
-
-    def do_begin(self, connection: Connection, xid: Any) -> None:
-        if isinstance(xid, _Xid):
-            xid.branch.begin_on(connection.connection)
-        else:
-            self._begin(connection, xid)
-
-    def do_prepare(self, connection: Connection, xid: Any) -> None:
-        if isinstance(xid, _Xid):
-            xid.branch.handle_prepare()
-        else:
-            self._prepare(connection, xid)
-
-    def do_commit(
-        self, connection: Connection, xid: Any, is_prepared: bool = True, recover: bool = False
-    ) -> None:
-        if isinstance(xid, _Xid):
-            xid.branch.handle_commit()
-        else:
-            self._commit(connection, xid, is_prepared, recover)
-
-    def do_rollback(
-        self, connection: Connection, xid: Any, is_prepared: bool = True, recover: bool = False
-    ) -> None:
-        if isinstance(xid, _Xid):
-            xid.branch.handle_rollback()
-        else:
-            self._rollback(connection, xid, is_prepared, recover)
+# The branch must begin before the application's own listeners run their statements.
+@event.listens_for(Session, "after_begin", insert=True)
+def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if (branch := session.info.get(_BRANCH)) is not None:
+        branch.begin_on(connection)
 
 
-class _Xid(str):
-    """A transaction's name for SQLAlchemy. It carries our branch."""
+@event.listens_for(Session, "before_commit", insert=True)
+def _before_commit(session: Session) -> None:
+    if (branch := session.info.get(_BRANCH)) is not None:
+        branch.handle_before_commit(session)
 
-    branch: SQLAlchemyBranch
 
-    def __new__(cls, branch: SQLAlchemyBranch) -> _Xid:
-        self = super().__new__(cls, f"coordlib {text_of(branch._gtid)}")
-        self.branch = branch
-        return self
+@event.listens_for(Session, "after_transaction_end")
+def _after_transaction_end(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None and (branch := session.info.get(_BRANCH)) is not None:
+        branch.handle_end()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from typing import Any, assert_type
 
 import psycopg
@@ -137,19 +138,21 @@ def test_a_conflict_runs_the_function_again(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         runs = 0
 
-        @cluster.transactional(timeout=60)
+        async def execute(statement: str) -> None:
+            async with rows.engine.begin() as connection:
+                await connection.execute(text(statement))
+
+        @cluster.transactional(timeout=60, retries=1)
         async def rename() -> None:
             nonlocal runs
             runs += 1
             session = await cluster.current_transaction().enlist(rows)
             row = await session.get_one(Row, "a")
             if runs == 1:
-                async with rows.engine.begin() as other:
-                    await other.execute(text("UPDATE async_row SET number = 5"))
+                await asyncio.create_task(execute("UPDATE async_row SET number = 5"), context=Context())
             row.name = f"run {runs}"
 
-        async with rows.engine.begin() as connection:
-            await connection.execute(text("INSERT INTO async_row VALUES ('a')"))
+        await execute("INSERT INTO async_row VALUES ('a')")
         await rename()
 
     assert run(scenario, isolation_level="REPEATABLE READ") == ["run 2"]

@@ -12,20 +12,31 @@ from contextvars import Context, copy_context
 from typing import Any
 
 import django
+import psycopg
 import pymysql
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from django import test as django_test
 from django.conf import settings
-from django.db import IntegrityError, close_old_connections, connection, connections, transaction
+from django.core.handlers.base import BaseHandler
+from django.db import (
+    IntegrityError,
+    OperationalError,
+    close_old_connections,
+    connection,
+    connections,
+    transaction,
+)
 from django.http import HttpResponse
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.contrib.django import TransactionMiddleware
+from coordlib.contrib.django import TransactionMiddleware, lock
 from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
 from coordlib.txn.resources.django import Django
+from tests.programs import until
 
 pytestmark = pytest.mark.usefixtures("patient")
 
@@ -215,23 +226,56 @@ def test_several_aliases_commit_together(cluster: coordlib.Cluster, register: Re
     assert rows() == ["b", "c"]
 
 
-def test_the_connection_follows_the_transaction_and_not_the_thread(
+def test_a_statement_never_runs_on_another_connection_than_that_of_its_thread(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
+    """Only that one has the state of the request, such as its search path."""
     register()
     with pytest.raises(RuntimeError), connection.cursor() as kept, cluster.transaction():
         kept.execute("INSERT INTO django_row VALUES ('a')")
-        in_thread(lambda: add("b"))
-        assert rows() == ["a", "b"]
-        with cluster.transaction(propagation="requires_new"):
+        with pytest.raises(UsageError, match="on another thread"):
+            in_thread(lambda: add("b"))
+        with pytest.raises(UsageError, match="second alias"), cluster.transaction(propagation="requires_new"):
             add("new")
-            with pytest.raises(UsageError, match="not that of the current transaction"):
-                kept.execute("SELECT 1")
+        with pytest.raises(UsageError, match="in use by another transaction"):
+            Context().run(kept.execute, "SELECT 1")
+        assert rows() == ["a"]
         late = copy_context()
         raise RuntimeError
     with pytest.raises(UsageError, match="has ended"):
         late.run(add, "late")
-    assert rows() == ["new"]
+    assert rows() == []
+
+
+def test_independent_work_can_use_a_second_alias_or_come_first(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(), register("audit")
+    with pytest.raises(RuntimeError), cluster.transaction():
+        with cluster.transaction(propagation="requires_new"):
+            add("first")
+        add("undone")
+        with cluster.transaction(propagation="requires_new"):
+            add("audited", "audit")
+        raise RuntimeError
+    assert rows() == ["audited", "first"]
+
+
+def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, register: Register) -> None:
+    """Building a query looks the connection up. Blocks and hooks from before the first statement still count."""
+    register()
+    connection.close()
+    heard: list[object] = []
+    with cluster.transaction():
+        transaction.on_commit(lambda: heard.append(rows()))
+        with transaction.atomic(savepoint=False):
+            assert connection.connection is None
+            add("a")
+    connection.close()
+    with cluster.transaction():
+        assert connection.vendor
+        cluster.map("m")["k"] = 1
+    assert (heard, connection.connection, connection.in_atomic_block) == ([["a"]], None, False)
 
 
 def test_a_write_in_a_transaction_of_another_handle_is_refused(register: Register) -> None:
@@ -257,14 +301,177 @@ def test_a_block_of_atomic_around_the_transaction_is_refused(
         contextvars.Context().run(tx.enlist, other)
 
 
-def test_a_view_cannot_begin_a_transaction_with_atomic_requests(
+def serve(view: Callable[[], object]) -> None:
+    """Call a view as Django does, inside the blocks of ATOMIC_REQUESTS."""
+    BaseHandler().make_view_atomic(view)()
+
+
+@pytest.mark.parametrize("before", ["", "SELECT COUNT(*) FROM django_row", "SET NAMES 'utf8'"])
+def test_a_transaction_takes_over_from_atomic_requests(
+    cluster: coordlib.Cluster, register: Register, before: str
+) -> None:
+    """The rest of the request is atomic again, and keeps its own hooks."""
+    register(ATOMIC_REQUESTS=True)
+    own, heard = connection.connection, []
+
+    def view() -> None:
+        if before:
+            run(before)
+        transaction.on_commit(lambda: heard.append("request"))
+        with pytest.raises(TransactionAborted), cluster.transaction() as tx:
+            add("aborted")
+            tx.doom()
+        with cluster.transaction():
+            add("committed")
+            assert connection.connection is own
+            transaction.on_commit(lambda: heard.append("transaction"))
+            cluster.map("m")["k"] = 1
+        add("undone")
+        raise RuntimeError
+
+    with pytest.raises(RuntimeError):
+        serve(view)
+    assert (rows(), heard, connection.get_autocommit()) == (["committed"], ["transaction"], True)
+
+
+def _write_unseen() -> None:
+    connection.connection.execute("INSERT INTO django_row VALUES ('unseen')")
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "before",
+    [
+        lambda: add("written"),
+        _write_unseen,
+        lambda: run("SELECT name FROM django_row FOR SHARE"),
+        lambda: run("SET LOCAL search_path = public"),
+        lambda: run("SELECT set_config('shop.tenant', name, true) FROM django_row"),
+        lambda: run("SELECT pg_advisory_xact_lock(1)"),
+        lambda: transaction.set_rollback(True),
+    ],
+)
+def test_a_request_that_has_done_more_than_read_is_not_taken_over(
+    cluster: coordlib.Cluster, register: Register, before: Callable[[], object]
+) -> None:
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(UsageError, match="non_atomic_requests"):
+        serve(lambda: (before(), cluster.transactional(add)("a")))
+    serve(lambda: cluster.transactional(add)("next"))
+    assert rows() == ["next"]
+
+
+def test_a_snapshot_or_a_block_of_the_application_is_not_taken_over(
+    cluster: coordlib.Cluster, register: Register, database: dict[str, Any]
+) -> None:
+    level = "repeatable read" if "OPTIONS" in database else psycopg.IsolationLevel.REPEATABLE_READ
+    register(ATOMIC_REQUESTS=True, OPTIONS={**database.get("OPTIONS", {}), "isolation_level": level})
+    with pytest.raises(UsageError, match="snapshot"):
+        serve(lambda: (rows(), cluster.transactional(add)("a")))
+    for view in (
+        transaction.atomic(),
+        lambda view: transaction.non_atomic_requests(transaction.atomic(view)),
+    ):
+        with pytest.raises(UsageError, match="begin the transaction first"):
+            serve(view(lambda: cluster.transactional(add)("a")))
+    assert rows() == []
+
+
+@only_postgresql
+def test_a_conflict_is_raised_unless_the_application_allows_retries(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """It would need a second connection, which lacks the state of the first one, such as a tenant's search path."""
-    register(ATOMIC_REQUESTS=True)
-    with transaction.atomic(), pytest.raises(UsageError, match="non_atomic_requests"):
-        cluster.transactional(add)("a")
-    assert rows() == []
+    register()
+    conflicts = [coordlib.TransactionConflict("second"), coordlib.TransactionConflict("first")]
+
+    def work() -> None:
+        add("a")
+        if conflicts:
+            raise conflicts.pop()
+
+    with pytest.raises(coordlib.TransactionConflict, match="retries=3"):
+        cluster.transactional(work)()
+    cluster.transactional(retries=1)(work)()
+    assert rows() == ["a"]
+
+
+# --- locks ------------------------------------------------------------------------------------------------
+
+
+def _enter(lock: Any) -> None:
+    with lock:
+        pass
+
+
+async def _enter_async() -> None:
+    async with coordlib.AsyncCluster.local() as cluster, cluster.lock("a"):
+        pass
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda cluster: _enter(cluster.lock("a")),
+        lambda cluster: _enter(cluster.rlock("a")),
+        lambda cluster: _enter(cluster.semaphore("a", 2)),
+        lambda cluster: _enter(cluster.rwlock("a").write()),
+        lambda cluster: _enter(cluster.multilock(["a", "b"])),
+        lambda cluster: _enter(cluster.try_lock("a")),
+        lambda cluster: cluster.locked("a")(rows)(),
+        lambda cluster: cluster.locked("a", if_held="skip")(rows)(),
+        lambda cluster: ((lock := cluster.lock("a")).acquire(), lock.release()),
+        lambda cluster: async_to_sync(_enter_async)(),
+    ],
+)
+def test_a_lock_that_ends_inside_atomic_gives_a_warning(
+    cluster: coordlib.Cluster, register: Register, use: Callable[[coordlib.Cluster], object]
+) -> None:
+    register()
+    use(cluster)
+    with transaction.atomic(), pytest.warns(RuntimeWarning, match="would pass on before"):
+        use(cluster)
+
+
+@only_postgresql
+def test_the_warning_points_at_the_application(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    with transaction.atomic(), pytest.warns(RuntimeWarning) as caught:
+        _enter(cluster.lock("a"))
+    assert caught[0].filename == __file__
+
+
+@only_postgresql
+def test_the_lock_for_django_is_refused_inside_atomic_and_the_remedies_work(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    resource = register(ATOMIC_REQUESTS=True)
+    with django_test.override_settings(COORDLIB_HANDLE=cluster):
+        account = lock("account")
+
+    def in_a_transaction() -> None:
+        with cluster.transaction():
+            with transaction.atomic(), account:
+                add("a")
+            assert account.locked()
+
+    def outside() -> None:
+        with account, transaction.atomic():
+            add("b")
+
+    serve(in_a_transaction)
+    serve(transaction.non_atomic_requests(outside))
+    blocks = django_test.TestCase._enter_atomics()
+    _enter(account)
+    django_test.TestCase._rollback_atomics(blocks)
+    resource.close()  # it does not depend on the registration
+    for view in (lambda: _enter(account), account.acquire, in_a_transaction):
+        with pytest.raises(UsageError, match="non_atomic_requests"):
+            serve(view)
+    assert rows() == ["a", "b"]
+
+
+# --- connections ------------------------------------------------------------------------------------------
 
 
 def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(
@@ -284,7 +491,7 @@ def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(
     assert rows() == []
 
 
-def test_a_persistent_connection_is_kept_and_replaced_if_it_was_lost(
+def test_a_persistent_connection_is_kept_and_discarded_if_it_was_lost(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
     register(CONN_MAX_AGE=None)
@@ -296,6 +503,8 @@ def test_a_persistent_connection_is_kept_and_replaced_if_it_was_lost(
     assert connection.connection is first
     (number,) = run("SELECT pg_backend_pid()" if is_postgresql else "SELECT CONNECTION_ID()")
     in_thread(lambda: run("SELECT pg_terminate_backend(%s, 60000)" if is_postgresql else "KILL %s", number))
+    with pytest.raises(OperationalError):  # a new one would lack the state of the request
+        cluster.transactional(add)("lost")
     cluster.transactional(add)("b")
     assert rows() == ["a", "b"]
 
@@ -335,13 +544,11 @@ def test_a_service_keeps_its_branch_between_calls(cluster: coordlib.Cluster, reg
 
 @only_postgresql
 def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, register: Register) -> None:
-    """Django's connection is free meanwhile."""
-    resource, own = register(), connections["default"]
+    resource = register()
     with pytest.raises(RuntimeError), cluster.transaction() as tx:
         add("a")
         (participant,) = tx._scope.work.participants
         participant.prepare(0).run()  # type: ignore[union-attr]
-        assert not own.in_atomic_block
         (found,) = resource.prepared()
         assert resource.finish(found, False) is Finish.DONE
         raise RuntimeError
@@ -349,24 +556,47 @@ def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, r
 
 
 @only_postgresql
-def test_tasks_use_the_orm_on_threads(register: Register) -> None:
+@pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
+def test_a_coroutine_uses_the_orm_and_its_hooks_through_sync_to_async(register: Register, kind: Any) -> None:
     register().close()
     heard: list[object] = []
 
     def work() -> None:
         add("a")
-        transaction.on_commit(
-            lambda: heard.append((rows(), threading.current_thread() is threading.main_thread()))
-        )
+        transaction.on_commit(lambda: heard.append((rows(), threading.current_thread())))
 
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            with contextlib.closing(await cluster.resource(Django(is_durable=False))):
-                async with cluster.transaction():
-                    await asyncio.to_thread(in_thread, work)
+    async def view() -> None:
+        cluster = kind.local()
+        resource = Django(is_durable=False)
+        with contextlib.closing(resource):
+            if kind is coordlib.AsyncCluster:
+                await cluster.resource(resource)
+            else:
+                cluster.resource(resource)
+                with pytest.raises(UsageError, match="async with"), cluster.transaction():
+                    await sync_to_async(work)()
+            async with cluster.transaction():
+                await sync_to_async(work)()
+            await (cluster.close() or asyncio.sleep(0))
 
-    asyncio.run(main())
-    assert heard == [(["a"], False)]
+    async_to_sync(view)()
+    assert heard == [(["a"], threading.current_thread())]
+
+
+def test_an_interrupted_commit_does_not_keep_the_connection(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*_: object) -> bytes:
+        raise KeyboardInterrupt
+
+    resource = register()
+    monkeypatch.setattr("coordlib.txn.commit._decide_body", interrupted)
+    with pytest.raises(KeyboardInterrupt), cluster.transaction():
+        add("interrupted")
+        cluster.map("m")["k"] = 1
+    add("later")
+    until(lambda: not resource.prepared())
+    assert rows() == ["later"]
 
 
 @only_postgresql

@@ -45,7 +45,7 @@ def orders(engine: Engine) -> Iterator[SQLAlchemy]:
 
 @pytest.fixture
 def session(orders: SQLAlchemy) -> Iterator[Session]:
-    with Session(orders.engine, twophase=True) as session:
+    with Session(orders.engine) as session:
         yield session
 
 
@@ -66,7 +66,7 @@ def test_a_session_is_prepared_and_committed_under_our_name(
         assert branch.prepare() is Vote.YES
         assert heard == ["before_commit"]
         (found,) = orders.prepared()
-        assert (found.gtid, found.bqual) == (branch._gtid, branch.bqual)
+        assert (found.gtid, found.bqual) == (branch.gtid, branch.bqual)
         assert db.rows() == []
         branch.commit()
         branch.commit()
@@ -102,11 +102,13 @@ def test_the_resource_can_open_the_session(db: Either, orders: SQLAlchemy) -> No
     first.session.add(Order(name="a"))
     first.commit_one_phase()
     second = orders.begin(*names(orders))
-    second.connection.execute(text("INSERT INTO item VALUES ('b')"))
+    assert second.session is not None
+    second.session.execute(text("INSERT INTO item VALUES ('b')"))
     second.prepare()
     second.commit()
     third = orders.begin(*names(orders))
-    third.connection.execute(text("INSERT INTO item VALUES ('c')"))
+    assert third.session is not None
+    third.session.execute(text("INSERT INTO item VALUES ('c')"))
     third.rollback()
     assert db.rows() == ["a", "b"]
 
@@ -136,7 +138,7 @@ def test_a_branch_that_only_read_ends_with_its_vote(orders: SQLAlchemy, session:
     assert not session.in_transaction()
 
 
-@pytest.mark.parametrize("end", [Session.commit, Session.rollback, Session.prepare, Session.close])
+@pytest.mark.parametrize("end", [Session.commit, Session.rollback, Session.close])
 def test_a_session_that_the_application_ended_votes_no(
     db: Either, orders: SQLAlchemy, session: Session, end: Callable[[Session], None]
 ) -> None:
@@ -144,7 +146,7 @@ def test_a_session_that_the_application_ended_votes_no(
     branch = _enlisted(orders, session)
     session.add(Order(name="a"))
     session.flush()
-    if end in (Session.commit, Session.prepare):
+    if end is Session.commit:
         with pytest.raises(UsageError, match="leave that to the transaction"):
             end(session)
     else:
@@ -160,7 +162,7 @@ def test_an_error_in_a_flush_is_a_no(db: Either, orders: SQLAlchemy, engine: Eng
     with Session(engine) as session:
         session.add(Order(name="a"))
         session.commit()
-    with Session(engine, twophase=True) as session:
+    with Session(engine) as session:
         branch = _enlisted(orders, session)
         session.add(Order(name="a"))
         with pytest.raises(BranchFailed) as failed:
@@ -175,14 +177,14 @@ def test_an_ignored_error_is_a_no_unless_a_savepoint_clears_it(
     db: Either, orders: SQLAlchemy, engine: Engine
 ) -> None:
     """A nested transaction of the session is a savepoint."""
-    with Session(engine, twophase=True) as session:
+    with Session(engine) as session:
         branch = _enlisted(orders, session)
         session.execute(text("INSERT INTO item VALUES ('a')"))
         with pytest.raises(IntegrityError), session.begin_nested():
             session.execute(text("INSERT INTO item VALUES ('a')"))
         assert branch.prepare() is Vote.YES
         branch.commit()
-    with Session(engine, twophase=True) as session:
+    with Session(engine) as session:
         branch = _enlisted(orders, session)
         session.execute(text("INSERT INTO item VALUES ('b')"))
         with pytest.raises(DBAPIError):
@@ -238,10 +240,8 @@ def test_another_process_finishes_the_branch_of_a_dead_one(
 
 
 def test_some_sessions_and_connections_cannot_be_enlisted(orders: SQLAlchemy, engine: Engine) -> None:
-    """Without two phases, in a transaction, or of another engine."""
-    with Session(engine) as session, pytest.raises(UsageError, match="twophase=True"):
-        _enlisted(orders, session)
-    with Session(engine, twophase=True) as session:
+    """They are in a transaction, or belong to another engine."""
+    with Session(engine) as session:
         session.scalars(select(Order)).all()
         with pytest.raises(UsageError, match="in a transaction already"):
             _enlisted(orders, session)
@@ -250,7 +250,7 @@ def test_some_sessions_and_connections_cannot_be_enlisted(orders: SQLAlchemy, en
         _enlisted(orders, connection)
     with pytest.raises(FlavourError):
         _enlisted(orders, object())
-    with Session(engine, twophase=True) as session:
+    with Session(engine) as session:
         branch = _enlisted(orders, session)
         with pytest.raises(UsageError, match="one session for each"):
             session.connection(bind_arguments={"bind": other})

@@ -468,7 +468,7 @@ def test_sqlalchemy_sessions_and_connections(cluster: coordlib.Cluster, db: Eith
         cluster.map("stock")["theirs"] = 1
     with pytest.raises(PoolTimeout), orm.engine.connect(), cluster.transaction() as tx:
         cluster.map("stock")["none"] = 1
-        tx.enlist(orm)
+        tx.enlist(orm).execute(add, {"name": "none"})
     assert db.rows() == ["own", "theirs"]
     assert "none" not in cluster.map("stock")
 

@@ -1,0 +1,294 @@
+"""Everything that depends on the internals of Django."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any, Final, NamedTuple, TypeVar
+
+from coordlib.txn.resources.common import missing_driver
+
+try:
+    from django import db
+except ImportError as exc:  # pragma: no cover - the test environment has it
+    raise missing_driver("coordlib.txn.resources.django", "Django", "django") from exc
+from django.core.handlers.base import BaseHandler
+from django.core.handlers.exception import response_for_exception
+from django.db import transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.utils import ConnectionHandler
+from django.utils.connection import BaseConnectionHandler
+
+__all__ = [
+    "Connection",
+    "View",
+    "connect_driver",
+    "driver_of",
+    "replace_lookup",
+    "response_for_exception",
+    "wrap_views",
+]
+
+T = TypeVar("T")
+View = Callable[..., Any]
+Guard = Callable[["Connection", object], None]
+
+
+class _Transaction(NamedTuple):
+    """The attributes of a connection that describe its transaction."""
+
+    in_atomic_block: bool
+    atomic_blocks: list[Any]
+    savepoint_ids: list[str | None]
+    run_on_commit: list[Any]
+    commit_on_exit: bool = True
+    needs_rollback: bool = False
+    rollback_exc: Exception | None = None
+
+
+class Connection:
+    """
+    One of Django's connections, with what coordlib knows about it.
+
+    Attributes:
+        wrapper: Django's own object, as `connections[alias]` returns it.
+        owner: The branch that is using it, if there is one.
+        guard: Called before each statement of the application, with its SQL.
+        is_internal: Whether coordlib is working on it, in which case it is outside of any block and the guard is off.
+        is_in_view: Whether its outermost `atomic()` block is that of `ATOMIC_REQUESTS`.
+        has_changes: Whether that block may have done more than read.
+    """
+
+    def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
+        self.wrapper = wrapper
+        self.owner: object = None
+        self.guard: Guard | None = None
+        self.is_internal = self.is_in_view = self.has_changes = False
+        self._outer: _Transaction | None = None
+        wrapper.coordlib = self
+        # The application removes its own wrappers from the end of the list.
+        wrapper.execute_wrappers.insert(0, self._execute)
+
+    @classmethod
+    def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
+        return vars(wrapper).get("coordlib") or cls(wrapper)
+
+    @classmethod
+    def of_thread(cls, alias: str) -> Connection:
+        return cls.of(BaseConnectionHandler.__getitem__(db.connections, alias))
+
+    def _execute(self, execute: Callable[..., T], sql: object, *arguments: object) -> T:
+        if self.guard is not None and not self.is_internal:
+            self.guard(self, sql)
+        return execute(sql, *arguments)
+
+    @property
+    def driver_connection(self) -> Any:
+        """The connection of psycopg or PyMySQL, or None if it is not open."""
+        return self.wrapper.connection
+
+    @property
+    def is_autocommit(self) -> bool:
+        """Unlike `get_autocommit()`, this does not connect."""
+        return bool(
+            self.wrapper.settings_dict["AUTOCOMMIT"]
+            if self.wrapper.connection is None
+            else self.wrapper.autocommit
+        )
+
+    # -- atomic() blocks
+
+    @property
+    def is_in_test_case(self) -> bool:
+        return any(block._from_testcase for block in self.wrapper.atomic_blocks)
+
+    @property
+    def depth(self) -> int:
+        """The number of open `atomic()` blocks, not counting those of `TestCase`."""
+        return sum(not block._from_testcase for block in self.wrapper.atomic_blocks)
+
+    @property
+    def needs_rollback(self) -> bool:
+        return bool(self.wrapper.needs_rollback)
+
+    @property
+    def rollback_cause(self) -> Exception | None:
+        cause: Exception | None = self.wrapper.rollback_exc
+        return cause
+
+    @property
+    def has_hooks(self) -> bool:
+        return bool(self.wrapper.run_on_commit)
+
+    def take_hooks(self) -> list[Callable[[], object]]:
+        """Remove and return the hooks of `on_commit`. Django has already dropped those of savepoints that were rolled back."""
+        hooks, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
+        return [hook for _, hook, _ in hooks]
+
+    def enter_block(self, before_use: Callable[[], None]) -> None:
+        """
+        Make Django believe that a new outermost `atomic()` block has begun, without connecting.
+
+        It then turns inner blocks into savepoints, refuses commits, and collects the hooks of `on_commit`. `before_use` is
+        called whenever it needs the connection to be open.
+        """
+        wrapper = self.wrapper
+
+        def ensure_connection() -> None:
+            if not self.is_internal:
+                before_use()
+            type(wrapper).ensure_connection(wrapper)
+
+        self._outer = self._swap(_Transaction(True, [transaction.atomic(wrapper.alias)], [], []))
+        wrapper.ensure_connection = ensure_connection
+        wrapper.inc_thread_sharing()
+
+    def leave_block(self) -> None:
+        """Undo `enter_block`. An enclosing block continues, unless the connection was discarded."""
+        wrapper = self.wrapper
+        assert self._outer is not None
+        self._swap(self._outer)
+        if wrapper.in_atomic_block and wrapper.connection is None:
+            wrapper.closed_in_transaction = wrapper.needs_rollback = True
+        del wrapper.ensure_connection
+        wrapper.dec_thread_sharing()
+
+    @contextmanager
+    def internal_use(self) -> Iterator[None]:
+        """Suspend all blocks, because `connect()` would forget them and `set_autocommit()` would refuse to work."""
+        blocks = self._swap(_Transaction(False, [], [], []))
+        self.is_internal = True
+        try:
+            with self.wrapper.wrap_database_errors:
+                yield
+        finally:
+            self.is_internal = False
+            self._swap(blocks)
+
+    def _swap(self, new: _Transaction) -> _Transaction:
+        old = _Transaction(*(getattr(self.wrapper, name) for name in _Transaction._fields))
+        vars(self.wrapper).update(new._asdict())
+        return old
+
+    def begin_savepoint(self) -> Callable[[bool], None]:
+        """Set a savepoint, and return a function that ends it from any thread: it is kept if the argument is True."""
+        wrapper, hook_count = self.wrapper, len(self.wrapper.run_on_commit)
+        wrapper.validate_no_broken_transaction()
+        with self.internal_use():
+            savepoint = wrapper.savepoint()
+        wrapper.inc_thread_sharing()
+
+        def end(is_kept: bool) -> None:
+            if not is_kept:
+                wrapper.needs_rollback = False
+                del wrapper.run_on_commit[hook_count:]
+                with self.internal_use():
+                    wrapper.savepoint_rollback(savepoint)
+            wrapper.dec_thread_sharing()
+
+        return end
+
+    # -- opening and closing
+
+    def begin(
+        self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]
+    ) -> None:
+        """
+        Open the connection if necessary, and turn autocommit off.
+
+        Args:
+            connect: Called with a function that opens a connection, and with the keyword arguments for it.
+            watch: Returns a context manager that limits the health check of a driver's connection.
+        """
+        wrapper = self.wrapper
+
+        def open_connection(**parameters: Any) -> Any:
+            return type(wrapper).get_new_connection(wrapper, parameters)
+
+        pool = getattr(wrapper, "pool", None)
+        if pool is not None and (check := pool._check) is not None and not isinstance(check, _WatchedCheck):
+            pool._check = _WatchedCheck(check, watch)
+        wrapper.get_new_connection = lambda parameters: connect(open_connection, **parameters)
+        try:
+            with watch(wrapper.connection):
+                wrapper.set_autocommit(False)
+        finally:
+            del wrapper.get_new_connection
+
+    def discard(self) -> None:
+        """Close the connection or return it to Django's pool. Unlike `close()`, this also works in an event loop."""
+        wrapper = self.wrapper
+        if not wrapper.closed_in_transaction:
+            with suppress(db.Error):
+                wrapper._close()
+        wrapper.connection = None
+
+
+class _WatchedCheck:
+    """The health check of Django's pool, which would otherwise wait for a frozen server indefinitely."""
+
+    def __init__(
+        self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]
+    ) -> None:
+        self._check = check
+        self._watch = watch
+
+    def __call__(self, connection: Any) -> None:
+        with self._watch(connection):
+            self._check(connection)
+
+
+def driver_of(alias: str) -> str:
+    """Return the name of the package through which Django reaches a database, such as "psycopg"."""
+    return getattr(getattr(db.connections.create_connection(alias), "Database", None), "__name__", "")
+
+
+def connect_driver(alias: str, connect: Callable[..., T]) -> T:
+    """Call `connect` with the driver's own function and Django's arguments for it. This bypasses Django's pool."""
+    wrapper = db.connections.create_connection(alias)
+    return connect(wrapper.Database.connect, **wrapper.get_connection_params())
+
+
+def replace_lookup(look_up: Callable[[str], Connection]) -> None:
+    """Let `look_up` answer `connections[alias]`. `connections.all()` still returns the connections of the current thread."""
+
+    def get(handler: ConnectionHandler, alias: str) -> BaseDatabaseWrapper:
+        if handler is db.connections:
+            return look_up(alias).wrapper
+        return BaseConnectionHandler.__getitem__(handler, alias)
+
+    def get_all(handler: ConnectionHandler, initialized_only: bool = False) -> list[BaseDatabaseWrapper]:
+        return [
+            BaseConnectionHandler.__getitem__(handler, alias)
+            for alias in handler
+            if not initialized_only or hasattr(handler._connections, alias)
+        ]
+
+    ConnectionHandler.__getitem__ = get
+    ConnectionHandler.all = get_all
+
+
+_view_decorators: Final[list[Callable[[View, list[str]], View]]] = []
+
+
+def wrap_views(decorate: Callable[[View, list[str]], View]) -> None:
+    """
+    Decorate the view of each request, outside the blocks of `ATOMIC_REQUESTS`. Calling it again does nothing.
+
+    `decorate` gets the view and the aliases that have such a block.
+    """
+    if not _view_decorators:
+        make_view_atomic = BaseHandler.make_view_atomic
+
+        def make_view(handler: BaseHandler, view: View) -> View:
+            exempt = getattr(view, "_non_atomic_requests", ())
+            databases = db.connections.settings.items()
+            aliases = [alias for alias, each in databases if each["ATOMIC_REQUESTS"] and alias not in exempt]
+            view = make_view_atomic(handler, view)
+            for each in _view_decorators:
+                view = each(view, aliases)
+            return view
+
+        BaseHandler.make_view_atomic = make_view
+    if decorate not in _view_decorators:
+        _view_decorators.append(decorate)

@@ -1,0 +1,225 @@
+"""
+What the resources for Django and SQLAlchemy share.
+
+An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that connection. From
+then on it forwards to a branch of the PostgreSQL or MariaDB adapter.
+
+The initiator of a transaction keeps the connection until the commit has finished, as it would without coordlib. A callee must
+serve other requests while it waits for the decision, so it gives the connection back when it votes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from enum import Enum, auto
+from typing import Any, Generic, Protocol, TypeVar
+
+from coordlib.ops.parallel import Stages
+from coordlib.txn.branches import Branch, BranchFailed, Vote
+from coordlib.txn.gtid import text_of
+from coordlib.txn.resources.common import Phase, ResourceBase, cleaning_up
+from coordlib.txn.resources.watchdog import watching
+
+__all__ = ["CurrentTransaction", "Ending", "OrmBranch", "connect_within", "watching_if_open"]
+
+R = TypeVar("R", bound=ResourceBase)
+
+
+class CurrentTransaction(Protocol):
+    """The caller's transaction, as a resource sees it. `api.transactions.enlisting.AutoEnlister` implements it."""
+
+    @property
+    def gtid(self) -> bytes: ...
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def is_service(self) -> bool:
+        """Whether the caller is a method of a hosted service, whose calls run on any of coordlib's threads."""
+
+    @property
+    def blocks_event_loop(self) -> bool:
+        """Whether a plain `with` began it in a coroutine, so that it will commit on the thread of the event loop."""
+
+    def connection_to(self, resource: object) -> Any:
+        """Enlist a resource if necessary, and return its connection."""
+
+    def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
+        """Call a hook after the commit. A task awaits `async_hook()` instead."""
+
+
+class _AdapterBranch(Branch, Protocol):
+    phase: Phase
+
+    @property
+    def is_connected(self) -> bool: ...
+
+    def has_snapshot(self) -> bool: ...
+
+    def detach(self) -> bool: ...
+
+    def abandon(self) -> None: ...
+
+
+class Ending(Enum):
+    """The state of a branch when it gives its connection back."""
+
+    COMMITTED = auto()
+    ROLLED_BACK = auto()  # or left to recovery
+    PREPARED = auto()
+
+
+class OrmBranch(Generic[R]):
+    """
+    The base class of an ORM's branch. See `Branch` for its methods.
+
+    Attributes:
+        is_callee: Whether another application will decide the outcome.
+    """
+
+    is_orm = True
+
+    def __init__(self, resource: R, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
+        self.resource = resource
+        self.gtid = gtid
+        self.is_callee = False
+        self._bqual = resource.check_bqual(bqual)
+        self._remaining_s = remaining_s
+        self._branch: _AdapterBranch | None = None  # None until the ORM has a connection
+        self._is_released = False
+
+    def __repr__(self) -> str:
+        return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}>"
+
+    @property
+    def bqual(self) -> bytes:
+        return self._bqual if self._branch is None else self._branch.bqual
+
+    def mark_as_callee(self) -> None:
+        self.is_callee = True
+
+    # -- the ORMs differ in these
+
+    def _check(self) -> None:
+        """Raise `BranchFailed` if the ORM would not commit."""
+        raise NotImplementedError
+
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        """Return the error that the ORM's own commit raises for a deferred constraint."""
+        raise NotImplementedError
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        """Leave the connection to the ORM, outside of any transaction. If it is not usable, the ORM must discard it."""
+        raise NotImplementedError
+
+    # -- the commit protocol
+
+    def has_snapshot(self) -> bool:
+        return self._branch is not None and self._branch.has_snapshot()
+
+    def prepare(self) -> Vote:
+        with self._voting():
+            vote = Vote.READ_ONLY if self._branch is None else self._branch.prepare()
+        return self._voted(vote)
+
+    def commit_one_phase(self) -> None:
+        with self._voting():
+            if self._branch is not None:
+                self._branch.commit_one_phase()
+        self._release(Ending.COMMITTED)
+
+    def commit(self) -> None:
+        with self._finishing(Ending.COMMITTED):
+            if self._branch is not None:
+                self._branch.commit()
+
+    def rollback(self) -> None:
+        with self._finishing(Ending.ROLLED_BACK):
+            if self._branch is not None:
+                self._branch.rollback()
+
+    def in_stages(self, method: str) -> Stages | None:
+        in_stages = getattr(self._branch, "in_stages", None)
+        if in_stages is None or (stages := in_stages(method)) is None:
+            return None
+        return self._prepare_stages(stages) if method == "prepare" else self._commit_stages(stages)
+
+    def _prepare_stages(self, prepare: Stages) -> Stages:
+        with self._voting():
+            vote = yield from prepare
+        return self._voted(vote)
+
+    def _commit_stages(self, commit: Stages) -> Stages:
+        with self._finishing(Ending.COMMITTED):
+            yield from commit
+
+    @contextmanager
+    def _voting(self) -> Iterator[None]:
+        try:
+            self._check()
+            yield
+        except BaseException as error:
+            cause = error.__cause__
+            if (
+                isinstance(error, BranchFailed)
+                and cause
+                and (getattr(cause, "sqlstate", "") or "").startswith("23")
+            ):
+                error.for_caller = self._integrity_error(cause)
+                error.for_caller.__cause__ = cause
+            if self._branch is not None and self._branch.phase is Phase.ACTIVE:
+                self._branch.rollback()
+            self._release(Ending.ROLLED_BACK)
+            raise
+
+    def _voted(self, vote: Vote) -> Vote:
+        if vote is Vote.READ_ONLY:
+            self._release(Ending.COMMITTED)
+        elif self.is_callee:
+            self._release(Ending.PREPARED)
+        return vote
+
+    @contextmanager
+    def _finishing(self, ending: Ending) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            # After an error the branch is finished later, and keeps the connection until then or until it is abandoned.
+            if self._branch is None or self._branch.phase is Phase.ENDED:
+                self._release(ending)
+
+    def _release(self, ending: Ending) -> None:
+        if self._is_released:
+            return
+        self._is_released = is_usable = True
+        if (branch := self._branch) is not None and ending is Ending.PREPARED:
+            is_usable = branch.detach()
+        elif branch is not None:
+            branch.abandon()  # this closes the connection of a branch that has not ended
+            is_usable = branch.is_connected
+        with cleaning_up(self.resource.name):
+            self._give_back(ending, is_usable=is_usable)
+
+
+def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+    """Call a driver's `connect` with a timeout, unless the application has set one. `driver` is the name of its package."""
+    if driver == "pymysql":
+        from coordlib.txn.resources import pymysql_internals
+
+        return pymysql_internals.connect(connect, **{"connect_timeout": seconds, **parameters})
+    if driver == "asyncpg":
+        parameters.setdefault("timeout", seconds)
+    elif not os.environ.get("PGCONNECT_TIMEOUT"):
+        parameters.setdefault("connect_timeout", seconds)
+    return connect(**parameters)
+
+
+def watching_if_open(fileno: Callable[[], int], seconds: float) -> AbstractContextManager[None]:
+    """Like `watching`, but leave it to the block to find out that the connection is closed."""
+    try:
+        return watching(fileno(), seconds)
+    except Exception:
+        return nullcontext()

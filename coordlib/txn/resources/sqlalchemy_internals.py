@@ -1,0 +1,82 @@
+"""Everything that depends on the internals of SQLAlchemy, and of the asyncpg connections inside its wrappers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, NoReturn
+
+from coordlib.txn.resources.common import missing_driver
+
+try:
+    from sqlalchemy.engine import Connection, Engine
+except ImportError as exc:  # pragma: no cover - the test environment has it
+    raise missing_driver("coordlib.txn.resources.sqlalchemy", "SQLAlchemy 2", "sqlalchemy") from exc
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import await_only, greenlet_spawn
+
+__all__ = [
+    "announce_outcome",
+    "asyncpg_fileno",
+    "await_only",
+    "begin_asyncpg",
+    "greenlet_spawn",
+    "raise_wrapped",
+    "seal",
+    "wrap_connecting",
+]
+
+
+def seal(transaction: SessionTransaction) -> None:
+    """Do the first half of `commit()`: call the listeners of `before_commit`, flush, and refuse further statements."""
+    transaction._prepare_impl()
+
+
+def announce_outcome(session: Session, is_committed: bool) -> None:
+    """Call the listeners of `after_commit` or `after_rollback` for a transaction that the session has already left."""
+    (session.dispatch.after_commit if is_committed else session.dispatch.after_rollback)(session)
+
+
+def raise_wrapped(connection: Connection, error: BaseException) -> NoReturn:
+    """Raise a driver's error as a failed statement would. If the connection is dead, that also invalidates the pool."""
+    connection._handle_dbapi_exception(error, None, None, None, None)
+
+
+def wrap_connecting(
+    engine: Engine,
+    connect: Callable[..., Any],
+    create: Callable[[Callable[[], Any]], Any],
+    watch_ping: Callable[[Any], AbstractContextManager[None]],
+) -> None:
+    """
+    Wrap the steps by which an engine gets a connection. Only the first call for an engine has an effect.
+
+    Args:
+        connect: Called with the driver's function and its keyword arguments, after the listeners of `do_connect`.
+        create: Called with the application's own `creator`, if the engine has one.
+        watch_ping: Returns a context manager for the check of `pool_pre_ping` on a DBAPI connection.
+    """
+    dialect, pool = engine.dialect, engine.pool
+    if "do_ping" in vars(dialect):
+        return
+    dial, ping, creator = dialect.connect, dialect.do_ping, pool._invoke_creator
+
+    def do_ping(connection: Any) -> bool:
+        with watch_ping(connection):
+            return ping(connection)
+
+    vars(dialect).update(
+        connect=lambda *args, **options: connect(partial(dial, *args), **options), do_ping=do_ping
+    )
+    if getattr(pool._creator, "__module__", "") != "sqlalchemy.engine.create":
+        pool._creator = lambda connection_record: create(partial(creator, connection_record))
+
+
+def begin_asyncpg(adapted: Any) -> Any:
+    """Return an awaitable that begins a transaction at the engine's isolation level, as the first statement would."""
+    return adapted._start_transaction()
+
+
+def asyncpg_fileno(connection: Any) -> int:
+    return int(connection._transport.get_extra_info("socket").fileno())
