@@ -11,7 +11,6 @@ from typing import Any
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
 from django.core.signals import got_request_exception
-from django.db import connections
 from django.http import HttpResponse
 
 from coordlib.api.cluster.cluster import Cluster
@@ -70,7 +69,7 @@ class _DjangoLock(Lock):
     def _refuse_in_atomic(self) -> None:
         # A transaction keeps its locks until the registered databases have committed.
         covered = set() if self._find_transaction() is None else aliases_of(self._find_transaction)
-        if why := explain_early_release(alias for alias in connections if alias not in covered):
+        if why := explain_early_release(settings.DATABASES.keys() - covered):
             raise UsageError(why)
 
 

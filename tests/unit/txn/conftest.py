@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 from collections.abc import Iterator
 from typing import Any, TypeVar
 
@@ -69,6 +70,13 @@ def db(request: pytest.FixtureRequest) -> Any:
 def cluster() -> Iterator[coordlib.Cluster]:
     with coordlib.local() as cluster:
         yield cluster
+
+
+@pytest.fixture
+def silent_port() -> Iterator[int]:
+    """A port that accepts connections and never answers, as a frozen server does."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener.getsockname()[1]
 
 
 class Clock:

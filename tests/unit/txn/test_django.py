@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import os
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -36,13 +38,14 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
 from coordlib.txn.resources.django import Django
-from tests.programs import until
+from tests.programs import pause, until
 
 pytestmark = pytest.mark.usefixtures("patient")
 
 Register = Callable[..., Django]
 
 only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+needs_pool = pytest.mark.skipif(django.VERSION < (5, 1), reason="this version of Django has no pool")
 
 
 @pytest.fixture(scope="module", params=["postgresql", "mariadb"])
@@ -509,6 +512,45 @@ def test_a_persistent_connection_is_kept_and_discarded_if_it_was_lost(
     assert rows() == ["a", "b"]
 
 
+@pytest.mark.slow
+def test_connecting_to_a_server_that_never_answers_ends(
+    cluster: coordlib.Cluster, register: Register, silent_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    register()
+    connection.close()
+    with monkeypatch.context() as patch:
+        patch.setitem(connection.settings_dict, "HOST", "127.0.0.1")
+        patch.setitem(connection.settings_dict, "PORT", silent_port)
+        with pytest.raises(OperationalError), cluster.transaction(timeout=600):
+            add("a")
+
+
+@pytest.mark.slow
+@only_postgresql
+@pytest.mark.parametrize("has_pool", [False, pytest.param(True, marks=needs_pool)])
+def test_the_health_check_of_a_frozen_connection_ends(
+    cluster: coordlib.Cluster, register: Register, has_pool: bool
+) -> None:
+    options = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}} if has_pool else {"CONN_MAX_AGE": None}
+    register(CONN_HEALTH_CHECKS=True, **options)
+    (process,) = run("SELECT pg_backend_pid()")
+    close_old_connections()
+    pause(process)
+    try:
+        cluster.transactional(timeout=60)(add)("a")
+    finally:
+        os.kill(process, signal.SIGCONT)
+    assert rows() == ["a"]
+
+
+def test_a_statement_ends_at_the_deadline(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    with pytest.raises((OperationalError, TransactionAborted)), cluster.transaction(timeout=0.2):
+        run(f"SELECT {'pg_sleep' if connection.vendor == 'postgresql' else 'SLEEP'}(600)")
+    add("later")
+
+
+@needs_pool
 @only_postgresql
 def test_a_pool_of_one_connection_is_enough(cluster: coordlib.Cluster, register: Register) -> None:
     register(OPTIONS={"pool": {"min_size": 1, "max_size": 1}})

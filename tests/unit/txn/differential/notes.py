@@ -1,0 +1,106 @@
+"""
+The application that the differential suite writes once for each framework.
+
+`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a hook, inserts a note, and then does what the action
+says. `POST /TENANT/look/NAME` only reads, outside of any transaction. Both answer with the state of their connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from contextvars import Context
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+import httpx
+
+Mode = Literal["own", "caller", "callee"]
+"""Whose transaction a request uses: that of the framework, one that it begins with coordlib, or that of its client."""
+
+TENANTS = ("ada", "bob")
+POOL_SIZE = 2
+THREADS = 4
+
+SCHEMA = """
+CREATE ROLE {0}; GRANT {0} TO notes_web; CREATE SCHEMA {0} AUTHORIZATION {0}; SET ROLE {0};
+CREATE TABLE {0}.note (name text PRIMARY KEY, number int UNIQUE DEFERRABLE INITIALLY DEFERRED);
+CREATE TABLE {0}.audit (name text PRIMARY KEY); RESET ROLE
+"""
+STATE = (
+    "SELECT pg_backend_pid(), current_schema() || ' as ' || current_user, "
+    "current_setting('statement_timeout') || ', ' || current_setting('idle_in_transaction_session_timeout')"
+)
+
+
+class Handled(Exception):
+    """An error that the application answers with status 200."""
+
+
+@dataclass
+class Service:
+    """
+    A running application, and what it has seen.
+
+    Attributes:
+        hooks: What its hooks have recorded after a commit.
+        errors: The names of the exceptions that have left its transactions.
+        connections: The server processes on which its statements have run.
+        count_in_use: Returns the number of connections that it has taken from its pool.
+    """
+
+    mode: Mode
+    host: str
+    stack: AsyncExitStack
+    cluster: Any = None
+    transport: Any = None
+    hooks: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    connections: set[int] = field(default_factory=set)
+    count_in_use: Callable[[], int] = lambda: 0
+
+    def answer(self, state: Any, action: str) -> dict[str, str]:
+        """Finish a request whose connection has returned this row for `STATE`."""
+        process, identity, timeouts = state
+        self.connections.add(process)
+        if action == "raise":
+            raise ZeroDivisionError
+        if action == "handled":
+            raise Handled
+        # Inside a transaction of coordlib, the timeouts are those of the transaction.
+        return {"identity": identity, "timeouts": timeouts if action == "look" else ""}
+
+
+class ThreadedWSGI(httpx.AsyncBaseTransport):
+    """A WSGI server whose threads share no context with the client. Only a burst uses more than one of them."""
+
+    def __init__(self, app: Any) -> None:
+        self._inner = httpx.WSGITransport(app)
+        self._threads = [ThreadPoolExecutor(1) for _ in range(THREADS)]
+        self._running = 0
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        thread = self._threads[self._running % THREADS]
+        self._running += 1
+        try:
+            return await asyncio.wrap_future(thread.submit(Context().run, self._serve, request))
+        finally:
+            self._running -= 1
+
+    def _serve(self, request: httpx.Request) -> httpx.Response:
+        response = self._inner.handle_request(request)
+        return httpx.Response(response.status_code, headers=response.headers, content=response.read())
+
+    def stop(self, on_each_thread: Callable[[], object] = lambda: None) -> None:
+        for thread in self._threads:
+            thread.submit(on_each_thread).result()
+            thread.shutdown()
+
+
+def asgi_server(app: Any) -> httpx.ASGITransport:
+    async def serve(*arguments: Any) -> None:
+        await asyncio.create_task(app(*arguments), context=Context())
+
+    return httpx.ASGITransport(serve, raise_app_exceptions=False)
