@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo shop shop-faults test test-slow lint docs bench simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
+.PHONY: demo shop shop-faults test test-slow versions lint docs bench simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -40,6 +40,19 @@ test: $(STAMP)
 # The timeout is only for one that hangs: some compute for half a minute, beside others that start dozens of processes.
 test-slow: $(STAMP)
 	$(PY) -m pytest --quiet --numprocesses $(WORKERS) --dist worksteal --timeout 600 -m slow $(ARGS)
+
+# The tests of the database adapters, with the oldest and the newest versions of their libraries that pyproject.toml allows.
+# The newest Django needs a recent Python, which NEWEST_PYTHON names. Needs installed PostgreSQL and MariaDB.
+NEWEST_PYTHON ?= python3.13
+OLDEST := $(shell sed -nE 's/^(asyncpg|django|mariadb|postgresql|sqlalchemy) = \["([A-Za-z]+)[^>]*>=([0-9.]+).*/\2==\3/p' pyproject.toml)
+versions: versions-oldest versions-newest
+versions-%:
+	$(if $(filter newest,$*),$(NEWEST_PYTHON),$(PYTHON)) -m venv --clear build/$@
+	build/$@/bin/pip install --quiet --disable-pip-version-check --editable '.[test]' $(if $(filter oldest,$*),$(OLDEST))
+	build/$@/bin/pip list --disable-pip-version-check | grep -iE '^(asyncpg|django|psycopg|pymysql|sqlalchemy) '
+	REQUIRE_DATABASES=1 build/$@/bin/pytest --quiet --numprocesses $(WORKERS) --dist worksteal $(ADAPTER_TESTS) $(ARGS)
+ADAPTER_TESTS := $(addprefix tests/unit/txn/,differential test_async_sqlalchemy.py test_database_resources.py test_django.py \
+	test_http.py test_mariadb.py test_postgresql.py test_sqlalchemy.py test_through_the_api.py)
 
 lint: $(STAMP)
 	$(PY) -m ruff check .

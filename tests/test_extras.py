@@ -20,6 +20,7 @@ EXTRAS = PROJECT["optional-dependencies"]
 SQLALCHEMY = "import sqlalchemy; resources.SQLAlchemy('db', sqlalchemy.create_engine('{}://')).close()"
 USES = {
     "apscheduler": "from coordlib.contrib.apscheduler import OnceExecutor; OnceExecutor(cluster)",
+    "asyncpg": "import asyncpg",
     "celery": "import coordlib.contrib.celery",
     "django": "from coordlib.contrib.django import TransactionMiddleware",
     "etcd": "coordlib.Cluster('shop', log='etcd://host', secret=generate_secret(bytes))",
