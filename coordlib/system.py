@@ -607,20 +607,36 @@ def dying_with_this_process() -> Callable[[], None] | None:
     return die_with_parent
 
 
-def process_tree(roots: set[int]) -> set[int]:
-    """Return those of `roots` that are still running and, on Linux, all their descendants."""
-    if not roots or sys.platform != "linux":
-        return {pid for pid in roots if not is_gone(pid)}
-    parents = {}
-    for name in filter(str.isdecimal, os.listdir("/proc")):
-        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:
-            state, parent = file.read().rpartition(b")")[2].split()[:2]
-            if state != b"Z":
-                parents[int(name)] = int(parent)
-    tree = roots & parents.keys()
-    while children := {pid for pid, parent in parents.items() if parent in tree} - tree:
-        tree |= children
+def process_tree(root: int | None, earlier: set[int]) -> set[int]:
+    """
+    Return a running process and, on Linux, its descendants.
+
+    Args:
+        root: The process, or None if it has exited.
+        earlier: A previous result. Its members still count after their parent has exited, unless they have become daemons by
+            leaving our session.
+    """
+    if sys.platform != "linux":
+        return set() if root is None else {root}
+    tree, pending = set(), [] if root is None else [root]
+    for pid in earlier:
+        with suppress(OSError):
+            if os.getsid(pid) == os.getsid(0):
+                pending.append(pid)
+    while pending:
+        pid = pending.pop()
+        with suppress(OSError):  # it has just exited
+            is_zombie = _read_proc(f"{pid}/stat").rpartition(b")")[2].startswith(b" Z")
+            if pid not in tree and not is_zombie:
+                tree.add(pid)
+                for thread in os.listdir(f"/proc/{pid}/task"):
+                    pending += map(int, _read_proc(f"{pid}/task/{thread}/children").split())
     return tree
+
+
+def _read_proc(path: str) -> bytes:
+    with open(f"/proc/{path}", "rb") as file:
+        return file.read()
 
 
 def is_gone(pid: int) -> bool:

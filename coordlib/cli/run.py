@@ -76,9 +76,10 @@ class _Command:
         self._kill_after_seconds = kill_after_seconds
         self._has_started = False
         self._received: list[int] = []  # signals that have not been forwarded yet
-        self._stopping: set[int] = (
-            set()
-        )  # processes that were told to stop, which we wait for even if the child has exited
+        self._was_signalled = (
+            False  # if so, its descendants may still be cleaning up after the child has exited
+        )
+        self._pids: set[int] = set()  # the child and its descendants, including those whose parent has exited
 
     def forward(self, signals: list[int]) -> None:
         for number in signals:
@@ -88,6 +89,7 @@ class _Command:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._has_started:
             raise SystemExit(128 + number)  # this withdraws the request for the lock
+        self._was_signalled = True
         # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
         if number not in (signal.SIGINT, signal.SIGQUIT) or not _is_in_foreground():
             self._received.append(number)
@@ -120,18 +122,18 @@ class _Command:
         return status if status >= 0 else 128 - status
 
     def _is_running(self) -> bool:
-        has_exited = self._process.poll() is not None
-        self._stopping = system.process_tree(self._stopping)
-        return bool(self._stopping) or not has_exited
+        self._update_pids()
+        return self._process.returncode is None or (self._was_signalled and bool(self._pids))
+
+    def _update_pids(self) -> None:
+        child = self._process.pid if self._process.poll() is None else None
+        self._pids = system.process_tree(child, self._pids)
 
     def _stop_with(self, number: int) -> None:
         """Signal all of the command's processes, because a shell script does not pass a signal on."""
-        if self._process.poll() is None:
-            self._stopping.add(self._process.pid)
-        self._stopping = system.process_tree(self._stopping)
-        for pid in sorted(
-            self._stopping
-        ):  # usually parents first, so that a script does not run its next line
+        self._was_signalled = True
+        self._update_pids()
+        for pid in sorted(self._pids):  # usually parents first, so that a script does not run its next line
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, number)
 

@@ -79,14 +79,20 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
     assert finish("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
 
 
-def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster) -> None:
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(
+    cluster: Cluster, send: Any
+) -> None:
     """Here the outer shell dies immediately, while the job that it has started is still cleaning up."""
-    job = "trap 'echo cleaning up; read line; exit' TERM; sleep 1000 & echo ready; wait"
-    with running("a", "--", "sh", "-c", f'sh -c "{job}"; echo next', stdin=subprocess.PIPE) as wrapper:
+    job = "trap 'trap : TERM; echo cleaning up; until read line; do :; done; exit' TERM; sleep 1000 & echo ready; wait"
+    script = f'trap "echo noted" USR1; exec 3<&0; sh -c "{job}" <&3 & wait; wait; echo next'
+    with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
         assert line_of(wrapper) == "ready"
-        wrapper.terminate()
+        wrapper.send_signal(signal.SIGUSR1)  # once this has been forwarded, the wrapper has seen the job
+        assert line_of(wrapper) == "noted"
+        send(wrapper.pid, signal.SIGTERM)
         assert line_of(wrapper) == "cleaning up" and cluster.lock("a").locked()
-        assert wrapper.communicate("continue\n")[0] == ""
+        assert "next" not in wrapper.communicate("continue\n")[0]
     assert wrapper.returncode == 128 + signal.SIGTERM and not cluster.lock("a").locked()
 
 

@@ -50,12 +50,12 @@ class _Reentrant(LockBase):
         holds = [hold for hold in self._own_holds(owner) if hold.is_open]
         if not holds or holds[0].acquisition.session.state is SessionState.INHERITED:
             return None  # a forked child is not inside its parent's lock
-        may_be_pooled = isinstance(owner, threading.Thread) and owner is not threading.main_thread()
-        if may_be_pooled and not is_block and not any(hold.is_block or hold.lock is self for hold in holds):
-            # An executor's jobs share their thread's context, so the earlier acquire() may have served another request.
+        is_nested = is_block or any(hold.is_block or hold.lock is self for hold in holds)
+        if not is_nested and isinstance(owner, threading.Thread):
+            # A worker may run all its jobs in one context, so the earlier acquire() may have served another request.
             raise UsageError(
                 f"this thread has already called acquire() on another object for rlock {self.name!r}, possibly for another "
-                "job of its pool. Nest `with` blocks instead, or use cluster.lock() if the lock must outlast a job"
+                "job or request. Nest `with` blocks instead, or use cluster.lock() if the lock must outlast a job"
             )
         holds[0].acquisition.ensure_held()
         return holds[0].acquisition

@@ -104,7 +104,7 @@ def test_a_reentrant_lock_does_not_admit_the_next_job_of_an_executor() -> None:
     with coordlib.local() as cluster, ThreadPoolExecutor(1) as pool:
         first, second = cluster.rlock("a"), cluster.rlock("a")
         assert pool.submit(first.acquire).result()
-        with pytest.raises(coordlib.UsageError, match="another job of its pool"):
+        with pytest.raises(coordlib.UsageError, match="another job or request"):
             pool.submit(second.acquire).result()
         pool.submit(first.release).result()
         assert pool.submit(second.acquire).result()
