@@ -22,8 +22,9 @@ from coordlib.config import ClientSettings, MemberSettings
 from coordlib.errors import ClusterClosed, CoordError, FatalError, InvariantViolation, StartError
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
+from coordlib.node.common.connection import PeerListener
 from coordlib.node.common.effects import Effects, LogEvent
-from coordlib.node.common.links import Links, PeerListener
+from coordlib.node.common.links import Links
 from coordlib.ops.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import monotonic_ms
@@ -455,9 +456,9 @@ class BaseDriver(Generic[K]):
         while self._questions:  # before the effects, since a question may cause some
             self._questions.popleft()()
         self._carry_out(kernel, now)
-        if links.events:
-            self._log(links.events)
-            links.events.clear()
+        if links.faults.events:
+            self._log(links.faults.events)
+            links.faults.events.clear()
         return now
 
     def _look_for_leader(self, kernel: K, now: int) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from coordlib import cbor
 from coordlib.machine.members import VOTER, MemberRecord
@@ -31,6 +31,7 @@ class Membership:
         disks: Member -> disk id, as far as it is known. Only this disk may vote under the member's name.
         endpoints: Member -> where this node looks for it now; "" if that is not known.
         revision: Grows with every change, so that readers notice it.
+        on_change: Called after every change, for a reader that cannot wait until it next checks `revision`.
     """
 
     def __init__(self, node_id: str, endpoints: Mapping[str, str]) -> None:
@@ -39,6 +40,7 @@ class Membership:
         self.cluster_uuid = b""
         self.founders = tuple((name, b"") for name in sorted(endpoints))
         self.version = self.revision = 0
+        self.on_change: Callable[[], None] = lambda: None
         self._hints: dict[str, str] = {}  # endpoints that other members use
         self._attempts: Counter[tuple[str, int]] = Counter()  # see `look_elsewhere`
         self._take(MemberRecord(name) for name in endpoints)
@@ -52,6 +54,7 @@ class Membership:
             places = self._places(record)
             self.endpoints[name] = places[self._attempts[name, record.since] % len(places)]
         self.revision += 1
+        self.on_change()
 
     def _places(self, record: MemberRecord) -> list[str]:
         """

@@ -21,7 +21,7 @@ from coordlib.node.etcd.layout import Archive, EtcdGen
 from coordlib.node.etcd.requests import Compare
 from coordlib.node.gossip.exchange import REPLY_SIZE_BYTES
 from coordlib.node.gossip.member import MemberGossip
-from coordlib.wire.schema import INT_MAX
+from coordlib.wire.layout import INT_MAX
 
 __all__ = ["StoredMaps", "rows_of"]
 

@@ -14,8 +14,8 @@ from coordlib.eventual.replica import Replica, Usage, with_all_strategies
 from coordlib.node.common.calls import CallNode
 from coordlib.node.common.effects import Effects, Source
 from coordlib.node.gossip.horizon import Horizon
+from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import GossipQuery, GossipReply
-from coordlib.wire.schema import INT_MAX
 
 __all__ = ["BEGINNING", "NEVER", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
 

@@ -456,7 +456,9 @@ class Simulation:
 
     def _start_client(self, name: str) -> ClientProcess:
         world = self.world
-        return world.application(name) if name in world.members else world.start_client(name)
+        if name in world.members:
+            return world.application(name)
+        return world.start_client(name, list(world.members.values()))
 
     # -- time
 

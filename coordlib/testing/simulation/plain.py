@@ -8,75 +8,53 @@ clusters. It does not protect against forgery, which the simulation does not hav
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any, Final
 from zlib import crc32
 
 from cryptography.exceptions import InvalidTag
 
-from coordlib.node.common.links import Links, PeerListener
-from coordlib.testing.simulation.network import SimulatedTransport
-from coordlib.transport.base import Lane
-from coordlib.wire.channel import ChannelIdentity, Established, Initiator, Responder
+from coordlib.node.common.links import Links
+from coordlib.wire.channel import Channel, HelloAccepted, Initiator, Opened, RejectFrame, Responder
 from coordlib.wire.cose import TAG_SIZE
-from coordlib.wire.keys import ClusterKeys
 
 __all__ = ["CLUSTER", "PlainLinks"]
 
 CLUSTER: Final = "simulated"
 
 
-def _encrypt(nonce: bytes, data: bytes, aad: bytes) -> bytes:
-    return data + crc32(data, crc32(aad)).to_bytes(TAG_SIZE, "big")
+class _Checksum:
+    """Stands in for `AESGCM`."""
+
+    def encrypt(self, nonce: bytes, data: bytes, aad: bytes) -> bytes:
+        return data + crc32(data, crc32(aad)).to_bytes(TAG_SIZE)
+
+    def decrypt(self, nonce: bytes, data: bytes, aad: bytes) -> bytes:
+        plaintext = data[:-TAG_SIZE]
+        if crc32(plaintext, crc32(aad)) != int.from_bytes(data[-TAG_SIZE:]):
+            raise InvalidTag
+        return plaintext
 
 
-def _decrypt(nonce: bytes, data: bytes, aad: bytes) -> bytes:
-    plaintext = bytes(data[:-TAG_SIZE])
-    if crc32(plaintext, crc32(aad)) != int.from_bytes(data[-TAG_SIZE:], "big"):
-        raise InvalidTag
-    return plaintext
-
-
-def _make_plain(session: Any) -> None:
-    session.seal._encrypt = _encrypt
-    session.opener._decrypt = _decrypt
+_CHECKSUM: Final[Any] = _Checksum()
 
 
 class _PlainInitiator(Initiator):
-    __slots__ = ()
-
-    def _receive_welcome(self, frame: bytes) -> Established:
-        established = super()._receive_welcome(frame)
-        _make_plain(self._session)
-        return established
+    def _receive_welcome(self, frame: bytes) -> Channel:
+        channel = super()._receive_welcome(frame)
+        channel.sealer.cipher = channel.opener.cipher = _CHECKSUM
+        return channel
 
 
 class _PlainResponder(Responder):
-    __slots__ = ()
-
-    def _add_half_open(self, session: Any) -> None:
-        _make_plain(session)
-        super()._add_half_open(session)
+    def receive(self, route: bytes, frame: bytes) -> HelloAccepted | Opened | RejectFrame:
+        result = super().receive(route, frame)
+        if isinstance(result, HelloAccepted):
+            result.half_open.sealer.cipher = result.half_open.opener.cipher = _CHECKSUM
+        return result
 
 
 class PlainLinks(Links):
     """Production links over connections with checksums instead of encryption."""
 
-    def __init__(
-        self,
-        transport: SimulatedTransport,
-        keys: ClusterKeys,
-        identity: ChannelIdentity,
-        kernel: PeerListener,
-        **more: Any,
-    ):
-        super().__init__(transport, keys, identity, kernel, **more)
-        self._responder = _PlainResponder(keys, identity, random_bytes=self._random_bytes)
-
-    def connect(self, endpoint: str, name: str = "", lanes: Sequence[str] = (Lane.CONTROL,)) -> None:
-        super().connect(endpoint, name, lanes)
-        for connection in self._connections.values():
-            if not isinstance(connection.initiator, _PlainInitiator):
-                connection.initiator = _PlainInitiator(
-                    self._keys, self._identity, expected_peer=name or None, random_bytes=self._random_bytes
-                )
+    initiator_type = _PlainInitiator
+    responder_type = _PlainResponder

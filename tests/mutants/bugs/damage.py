@@ -121,8 +121,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.wire.cose:Encrypt0Opener.open",
-                "if ahead <= 0 and (ahead <= -self.WINDOW or self.window >> -ahead & 1):",
-                "if ahead <= 0 and (ahead <= -self.WINDOW or self.window >> -ahead & 1) and not _mutant_hit():",
+                "if ahead <= 0 and (ahead <= -WINDOW or self.window >> -ahead & 1):",
+                "if ahead <= 0 and (ahead <= -WINDOW or self.window >> -ahead & 1) and not _mutant_hit():",
             )
         ],
     ),

@@ -24,8 +24,8 @@ from coordlib.testing.simulation.network import NetworkHost, SimulatedTransport
 from coordlib.testing.simulation.world import World
 from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane
 from coordlib.wire.channel import (
+    Channel,
     ChannelIdentity,
-    Established,
     HelloAccepted,
     Initiator,
     Opened,
@@ -305,24 +305,6 @@ class StageLinks(Links):
             self._transport.next_kind = "handshake"
 
 
-class PlainLinks(StageLinks):
-    """Links without encryption. They accept frames in any order, and repeated frames."""
-
-    def __init__(
-        self, transport: StageTransport, keys: Any, identity: ChannelIdentity, kernel: Any, **more: Any
-    ) -> None:
-        super().__init__(transport, keys, identity, kernel, **more)
-        self._responder = _PlainResponder(identity)
-
-    def connect(self, endpoint: str, name: str = "", lanes: Sequence[str] = (Lane.CONTROL,)) -> None:
-        super().connect(endpoint, name, lanes)
-        for connection in self._connections.values():
-            if not isinstance(connection.initiator, _PlainInitiator):
-                connection.initiator = _PlainInitiator(
-                    self._keys, self._identity, expected_peer=None, random_bytes=self._random_bytes
-                )
-
-
 def _pack(identity: ChannelIdentity) -> bytes:
     numbers = identity.incarnation.to_bytes(8, "big") + bytes([identity.is_member])
     return numbers + identity.disk_id.ljust(16, b"\0") + identity.node.encode()
@@ -334,64 +316,45 @@ def _unpack(frame: bytes, cluster: str) -> ChannelIdentity:
     return ChannelIdentity(cluster, frame[34:].decode(), incarnation, bool(frame[17]), disk_id)
 
 
-class _PlainInitiator(Initiator):
-    __slots__ = ("_peer", "_token")
+class _PlainChannel(Channel):
+    """Its frames are the plaintext after a token that identifies the handshake."""
 
+    def __init__(self, peer: ChannelIdentity, token: bytes, hello_number: int = 0) -> None:
+        self.peer, self.hello_number, self.epoch_id = peer, hello_number, b""
+        self.prefix = prefix = b"D" + token
+        self.seal = lambda plaintext: prefix + plaintext
+        self.open = lambda frame: frame.removeprefix(prefix)
+
+
+class _PlainInitiator(Initiator):
     def hello(self, *, is_rekey: bool = False) -> bytes:
-        self._peer: ChannelIdentity | None = None
         self._token = self._random_bytes(8)
         return b"H" + self._token + _pack(self._identity)
 
-    def seal(self, plaintext: bytes) -> bytes:
-        return b"D" + self._token + plaintext
-
-    def needs_rekey(self, age_seconds: float = 0.0) -> bool:
-        return False
-
-    def receive(self, frame: bytes) -> Established | Opened | Rejected | RehelloWanted:
-        if frame[1:9] != self._token:
-            raise UnknownSession("the connection has ended")
-        if frame[:1] == b"W":
-            self._peer = _unpack(frame, self._identity.cluster)
-            return Established(self._peer)
-        if frame[:1] == b"R":
+    def receive(self, frame: bytes) -> Channel | Opened | Rejected | RehelloWanted:
+        if frame[:9] == b"W" + self._token:
+            return _PlainChannel(_unpack(frame, self._identity.cluster), self._token)
+        if frame[:9] == b"R" + self._token:
             return RehelloWanted()
-        if self._peer is None:
-            raise UnknownSession("before the welcome")
-        return Opened(self._peer, frame[9:], False)
+        raise UnknownSession("the connection has ended, or has not been established yet")
 
 
 class _PlainResponder(Responder):
-    __slots__ = ("_sessions_by_route",)
-
-    def __init__(self, identity: ChannelIdentity) -> None:
-        self._identity = identity
-        # route -> [token, peer, whether it has sent a frame, number of its HELLO]
-        self._sessions_by_route: dict[bytes, list[Any]] = {}
-        self._hello_count = 0
-
-    def seal(self, route: bytes, plaintext: bytes) -> bytes:
-        session = self._sessions_by_route.get(route)
-        if session is None:
-            raise UnknownSession("no session on this route")
-        return b"D" + bytes(session[0]) + plaintext
-
-    def drop(self, route: bytes) -> None:
-        self._sessions_by_route.pop(route, None)
-
-    def wipe(self) -> None:
-        self._sessions_by_route.clear()
-
     def receive(self, route: bytes, frame: bytes) -> HelloAccepted | Opened | RejectFrame:
         token = frame[1:9]
         if frame[:1] == b"H":
-            peer = _unpack(frame, self._identity.cluster)
             self._hello_count += 1
-            self._sessions_by_route[route] = [token, peer, False, self._hello_count]
-            return HelloAccepted(b"W" + token + _pack(self._identity), peer)
-        session = self._sessions_by_route.get(route)
-        if session is None or session[0] != token:
+            peer = _unpack(frame, self._identity.cluster)
+            self._half_open[route] = _PlainChannel(peer, token, self._hello_count)
+            return HelloAccepted(b"W" + token + _pack(self._identity), self._half_open[route])
+        channel = self._half_open.get(route)
+        if channel is None or not frame.startswith(channel.prefix):
             return RejectFrame(b"R" + token, "unknown-session", "this node does not have the session")
-        is_first = not session[2]
-        session[2] = True
-        return Opened(session[1], frame[9:], is_first, session[3])
+        return Opened(self._half_open.pop(route), channel.open(frame))
+
+
+class PlainLinks(StageLinks):
+    """Links without encryption. They accept frames in any order, and repeated frames."""
+
+    initiator_type = _PlainInitiator
+    responder_type = _PlainResponder

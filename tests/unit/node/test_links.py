@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
 
+from coordlib.node.common import acceptor
 from coordlib.node.common.links import Links
-from coordlib.raft.messages import TimeoutNow
 from coordlib.transport.base import (
     ConnectionDown,
     ConnectionUp,
@@ -17,10 +18,11 @@ from coordlib.transport.base import (
     HandshakeFailed,
     Lane,
 )
-from coordlib.wire.channel import ChannelIdentity, Established, HelloAccepted, Initiator, Opened, Responder
+from coordlib.wire.channel import REKEY_AGE_SECONDS, Channel, ChannelIdentity, HelloAccepted, RehelloWanted
 from coordlib.wire.keys import ClusterKeys, generate_secret
-from coordlib.wire.messages import Requests, Serving, StatusQuery, StatusReply
+from coordlib.wire.messages import Requests, StatusQuery, StatusReply
 from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages
+from tests.unit.wire.ends import Accepting, Dialing, Received
 
 KEYS = ClusterKeys.from_secrets((generate_secret(bytes),), "shop")
 OTHER_KEYS = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size),), "shop")
@@ -63,6 +65,7 @@ class Ears:
         self.calls: list[tuple[str, Any]] = []
         self.unsent: list[tuple[int, Any]] = []
         self.routes: set[bytes] = set()
+        self.members = {"n1", "n2", "n3"}
 
     def peer_messages(self, name: str, messages: Any, now: int) -> None:
         self.heard += [(name, message) for _, message in messages]
@@ -77,7 +80,10 @@ class Ears:
         self.calls.append(("down", name))
 
     def admits(self, name: str, disk_id: bytes) -> bool:
-        return name in ("n1", "n2", "n3")
+        return name in self.members
+
+    def watch_membership(self, on_change: Callable[[], None]) -> None:
+        self.on_change = on_change
 
     def stranger_messages(self, name: str, route: bytes, messages: Any) -> None:
         self.calls.append(("stranger", name))
@@ -88,9 +94,10 @@ class Ears:
     def can_reach(self, route: bytes) -> bool:
         return route in self.routes
 
-    def client_attached(self, route: bytes, name: str) -> None:
+    def client_attached(self, route: bytes, name: str) -> bytes | None:
         self.calls.append(("attached", name))
         self.routes.add(route)
+        return None
 
     def client_gone(self, route: bytes, unsent: Any) -> None:
         self.unsent += unsent
@@ -114,7 +121,7 @@ class Bench:
             self.ears,
             random_bytes=os.urandom,
         )
-        self.responder = Responder(KEYS, identity("n2"), random_bytes=os.urandom)
+        self.responder = Accepting(KEYS, identity("n2"), random_bytes=os.urandom)
 
     def receive(self, *events: Any) -> None:
         self.links.receive(events, self.now)
@@ -125,11 +132,11 @@ class Bench:
         self.receive(FrameReceived(0, route, frame))
         return self.wires.replied[-1][1] if len(self.wires.replied) > before else b""
 
-    def greet(self, route: bytes, peer: ChannelIdentity, keys: ClusterKeys = KEYS) -> Initiator:
+    def greet(self, route: bytes, peer: ChannelIdentity, keys: ClusterKeys = KEYS) -> Dialing:
         """Establish an inbound connection and return its other end."""
-        initiator = Initiator(keys, peer, expected_peer="n1", random_bytes=os.urandom)
+        initiator = Dialing(keys, peer, expected_peer="n1", random_bytes=os.urandom)
         welcome = self.arrive(route, initiator.hello())
-        assert isinstance(initiator.receive(welcome), Established)
+        assert isinstance(initiator.receive(welcome), Channel)
         return initiator
 
     def welcome(self) -> FrameReceived:
@@ -141,7 +148,7 @@ class Bench:
 
     @property
     def warnings(self) -> list[str]:
-        return [event.message for event in self.links.events]
+        return [event.message for event in self.links.faults.events]
 
 
 @pytest.fixture
@@ -179,7 +186,7 @@ def test_a_sealed_message_that_makes_no_sense_is_dropped(bench: Bench) -> None:
 def test_only_forged_frames_put_a_route_in_quarantine(bench: Bench) -> None:
     """The network can cause a replay or a malformed frame, and a wrong secret is answered with REJECT."""
     peer = bench.greet(b"r1", identity("n2"))
-    stranger = Initiator(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
+    stranger = Dialing(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
     for frame in [peer.seal(QUERY), b"x", peer.seal(b"x"), stranger.hello()] * 20:
         bench.arrive(b"r1", frame)
     assert bench.wires.dropped == []
@@ -204,7 +211,7 @@ def test_without_room_only_new_clients_are_refused(bench: Bench) -> None:
 
 def test_another_secret_is_told_in_words(bench: Bench) -> None:
     """Both nodes can log that their secrets differ."""
-    stranger = Initiator(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
+    stranger = Dialing(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
     answer = bench.arrive(b"r1", stranger.hello())
     assert "secret" in bench.warnings[0]
     assert "secret" in getattr(stranger.receive(answer), "message", "")
@@ -328,7 +335,7 @@ def arrived(bench: Bench) -> list[Any]:
 
 
 def messages_in(result: object) -> list[Any]:
-    assert isinstance(result, Opened)
+    assert isinstance(result, Received)
     return decode_messages(result.plaintext)
 
 
@@ -419,12 +426,63 @@ def test_messages_too_large_together_leave_in_several_frames(bench: Bench) -> No
     assert len(bench.wires.sent) == len(bench.wires.replied) > 1
 
 
-def test_a_message_with_the_fields_of_the_last_one_is_not_taken_for_it(bench: Bench) -> None:
-    """
-    The last encoded message is kept for the next follower, and must not be used for another kind of message.
-    """
+def test_a_member_is_admitted_again_when_the_membership_changes(bench: Bench) -> None:
+    peer = bench.greet(b"r1", identity("n2"))
+    for members in ({"n1", "n2"}, {"n1"}, {"n1", "n2"}):
+        bench.ears.members = members
+        bench.ears.on_change()
+        bench.ears.heard.clear()
+        bench.arrive(b"r1", peer.seal(QUERY))
+        bench.arrive(b"r1", peer.seal(QUERY))
+        assert len(bench.ears.heard) == (2 if "n2" in members else 0)
+
+
+def test_an_earlier_run_of_a_member_is_no_longer_heard_once_a_later_one_has_connected(bench: Bench) -> None:
+    old = bench.greet(b"r1", identity("n2", 1))
+    bench.arrive(b"r1", old.seal(QUERY))
+    bench.arrive(b"r2", bench.greet(b"r2", identity("n2", 2)).seal(QUERY))
+    bench.arrive(b"r1", old.seal(QUERY))
+    assert len(bench.ears.heard) == 2
+    assert bench.links.counters["stale-incarnation"] == 1
+
+
+def test_an_idle_connection_makes_room_for_a_new_one(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its peer is told to repeat the handshake."""
+    monkeypatch.setattr(acceptor, "CONNECTIONS_MAX", 3)
+    bench.wires.clients_max = 10
+    peers = {}
+    for route in (b"0", b"1", b"2", b"3", b"2", b"4"):
+        if route not in peers:
+            peers[route] = bench.greet(route, identity("c", is_member=False))
+        bench.arrive(route, peers[route].seal(QUERY))
+    assert bench.ears.routes == {b"2", b"3", b"4"}
+    assert peers[b"1"].receive(bench.arrive(b"1", peers[b"1"].seal(QUERY))) == RehelloWanted()
+
+
+def test_no_message_is_lost_while_the_keys_are_renewed(bench: Bench) -> None:
     connected(bench)
-    sent = [Serving(7), TimeoutNow(7), Serving(7)]
-    for message in sent:
-        assert bench.links.send("n2", [(0, message)])
-    assert [type(message) for _, message in arrived(bench)] == [Serving, TimeoutNow, Serving]
+    bench.links.send("n2", [(0, StatusQuery(1))])
+    assert len(arrived(bench)) == 1
+    bench.now += round(REKEY_AGE_SECONDS * 1000)
+    bench.links.tick(bench.now)
+    welcome = bench.welcome()
+    bench.receive(welcome, FrameReceived(1, b"", bench.responder.seal(b"1", QUERY)))
+    old_channel = bench.responder.channels[b"1"]
+    bench.wires.sent.clear()
+    bench.links.send("n2", [(0, StatusQuery(2))])
+    assert arrived(bench) == [(0, StatusQuery(2))]
+    assert bench.responder.channels[b"1"] is not old_channel
+    bench.receive(FrameReceived(1, b"", bench.responder.seal(b"1", QUERY)))
+    assert (len(bench.ears.heard), bench.ears.calls) == (2, [("up", "n2")])
+
+
+def test_wiped_links_neither_send_nor_receive(bench: Bench) -> None:
+    """A forked child must not act as its parent."""
+    connected(bench)
+    client = bench.greet(b"r1", identity("c", is_member=False))
+    bench.arrive(b"r1", client.seal(QUERY))
+    bench.links.wipe()
+    assert not bench.links.send("n2", [(0, StatusQuery(1))])
+    assert not bench.links.reply(b"r1", [(0, StatusQuery(1))])
+    bench.arrive(b"r1", client.seal(QUERY))
+    assert len(bench.ears.heard) == 1

@@ -12,22 +12,18 @@ from coordlib import cbor
 from coordlib.errors import (
     AuthenticationError,
     ForkedError,
-    LocalProtocolError,
     ProtocolError,
     RemoteProtocolError,
     UsageError,
 )
 from coordlib.wire import channel, cose
 from coordlib.wire.channel import (
+    Channel,
     ChannelIdentity,
-    Established,
     HelloAccepted,
-    Initiator,
-    Opened,
     RehelloWanted,
     Rejected,
     RejectFrame,
-    Responder,
 )
 from coordlib.wire.faults import (
     MalformedFrame,
@@ -40,6 +36,7 @@ from coordlib.wire.faults import (
     WrongSecret,
 )
 from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
+from tests.unit.wire.ends import Accepting, Dialing, Received
 
 fuzz = settings(max_examples=150)
 
@@ -67,37 +64,37 @@ ROUTE = b"\x00route"
 
 def initiator(
     keys: ClusterKeys = KEYS, identity: ChannelIdentity = A, expected_peer: str | None = "b", seed: int = 1
-) -> Initiator:
-    return Initiator(keys, identity, expected_peer=expected_peer, random_bytes=randomness(seed))
+) -> Dialing:
+    return Dialing(keys, identity, expected_peer=expected_peer, random_bytes=randomness(seed))
 
 
 def responder(
     keys: ClusterKeys = KEYS, identity: ChannelIdentity = B, seed: int = 2, **limits: int
-) -> Responder:
-    return Responder(keys, identity, random_bytes=randomness(seed), **limits)
+) -> Accepting:
+    return Accepting(keys, identity, random_bytes=randomness(seed), **limits)
 
 
-def welcome(right: Responder, hello: bytes, route: bytes = ROUTE) -> bytes:
+def welcome(right: Accepting, hello: bytes, route: bytes = ROUTE) -> bytes:
     accepted = right.receive(route, hello)
     assert isinstance(accepted, HelloAccepted)
     return accepted.reply_frame
 
 
-def shake(left: Initiator, right: Responder, route: bytes = ROUTE, *, is_rekey: bool = False) -> None:
-    """Run a whole handshake, up to Established."""
-    assert isinstance(left.receive(welcome(right, left.hello(is_rekey=is_rekey), route)), Established)
+def shake(left: Dialing, right: Accepting, route: bytes = ROUTE, *, is_rekey: bool = False) -> None:
+    """Run a whole handshake, until the initiator has its channel."""
+    assert isinstance(left.receive(welcome(right, left.hello(is_rekey=is_rekey), route)), Channel)
 
 
-def connected(left: Initiator | None = None, right: Responder | None = None) -> tuple[Initiator, Responder]:
+def connected(left: Dialing | None = None, right: Accepting | None = None) -> tuple[Dialing, Accepting]:
     """Make a session that is live at both ends."""
     left, right = left or initiator(), right or responder()
     shake(left, right)
-    assert isinstance(right.receive(ROUTE, left.seal(b"first")), Opened)
-    assert isinstance(left.receive(right.seal(ROUTE, b"first")), Opened)
+    assert isinstance(right.receive(ROUTE, left.seal(b"first")), Received)
+    assert isinstance(left.receive(right.seal(ROUTE, b"first")), Received)
     return left, right
 
 
-def rejection(right: Responder, frame: bytes, route: bytes = ROUTE) -> RejectFrame:
+def rejection(right: Accepting, frame: bytes, route: bytes = ROUTE) -> RejectFrame:
     rejected = right.receive(route, frame)
     assert isinstance(rejected, RejectFrame)
     return rejected
@@ -107,27 +104,20 @@ def rejection(right: Responder, frame: bytes, route: bytes = ROUTE) -> RejectFra
 
 
 def test_both_ends_identify_each_other_and_exchange_messages() -> None:
-    """HELLO, WELCOME, then messages in both directions. The first message of a session is marked."""
     left, right = initiator(), responder()
-    assert not left.is_established
-    accepted = right.receive(ROUTE, left.hello())
-    assert isinstance(accepted, HelloAccepted)
-    assert accepted.peer == A
-    assert left.receive(accepted.reply_frame) == Established(B)
-    assert left.is_established
-    assert left.peer == B
-    assert right.receive(ROUTE, left.seal(b"one")) == Opened(A, b"one", True, 1)
-    assert right.receive(ROUTE, left.seal(b"two")) == Opened(A, b"two", False)
-    assert right.peer_of(ROUTE) == A
-    assert left.receive(right.seal(ROUTE, b"three")) == Opened(B, b"three", True)
-    assert left.receive(right.seal(ROUTE, b"")) == Opened(B, b"", False)
+    assert left.receive(welcome(right, left.hello())).peer == B
+    assert right.channels == {}  # the responder hands over its channel only with the first message
+    assert right.receive(ROUTE, left.seal(b"one")) == Received(A, b"one")
+    assert right.receive(ROUTE, left.seal(b"two")) == Received(A, b"two")
+    assert left.receive(right.seal(ROUTE, b"three")) == Received(B, b"three")
+    assert left.receive(right.seal(ROUTE, b"")) == Received(B, b"")
 
 
 def test_a_client_that_knows_only_an_address_accepts_any_member() -> None:
     """It learns the member's name from the handshake."""
     left, right = connected(initiator(identity=CLIENT, expected_peer=None))
-    assert left.peer == B
-    assert right.peer_of(ROUTE) == CLIENT
+    assert left.channel is not None and left.channel.peer == B
+    assert right.channels[ROUTE].peer == CLIENT
 
 
 def test_frames_begin_with_the_magic_byte_and_the_version() -> None:
@@ -136,7 +126,7 @@ def test_frames_begin_with_the_magic_byte_and_the_version() -> None:
     for frame in (left.hello(is_rekey=True), left.seal(b"secret words"), right.seal(ROUTE, b"secret words")):
         assert frame[:2] == b"\xc1\x01"
         assert b"secret words" not in frame
-    assert len(left.seal(b"")) <= 2 + cose.SEALED_OVERHEAD_MAX
+    assert len(left.seal(b"")) == 2 + cose.SEALED_OVERHEAD
 
 
 def test_the_first_bytes_of_every_frame_are_those_of_the_documented_format() -> None:
@@ -150,21 +140,9 @@ def test_the_first_bytes_of_every_frame_are_those_of_the_documented_format() -> 
     assert rejection(stranger, sealed).reply_frame[:3].hex() == "c10082"
     kid = sealed[9:13].hex()
     assert (
-        sealed[:22].hex() == "c101" + "834f" + "a3010304" + "44" + kid + "0644" + "00000000" + "a0" + "5874"
+        sealed[:25].hex()
+        == "c101" + "834f" + "a3010304" + "44" + kid + "0644" + "00000000" + "a0" + "5a00000074"
     )
-
-
-def test_nothing_can_be_sealed_before_the_session_is_live() -> None:
-    """The initiator needs WELCOME, the responder the first message."""
-    left, right = initiator(), responder()
-    with pytest.raises(LocalProtocolError):
-        left.seal(b"x")
-    left.receive(welcome(right, left.hello()))
-    with pytest.raises(LocalProtocolError):
-        right.seal(ROUTE, b"x")
-    assert right.peer_of(ROUTE) is None
-    right.receive(ROUTE, left.seal(b"x"))
-    right.seal(ROUTE, b"x")
 
 
 def test_every_handshake_makes_new_keys() -> None:
@@ -207,17 +185,18 @@ def test_rekeying_loses_no_message() -> None:
     """The old session stays in use until the other end has used the new one."""
     left, right = connected()
     hello = left.hello(is_rekey=True)
-    assert left.is_established
-    assert right.receive(ROUTE, left.seal(b"old 1")) == Opened(A, b"old 1", False)
+    assert left.channel is not None
+    assert right.receive(ROUTE, left.seal(b"old 1")) == Received(A, b"old 1")
     reply = welcome(right, hello)
     late = right.seal(ROUTE, b"sealed with the old session")
-    assert right.receive(ROUTE, left.seal(b"old 2")) == Opened(A, b"old 2", False)
+    assert right.receive(ROUTE, left.seal(b"old 2")) == Received(A, b"old 2")
     left.receive(reply)
-    assert left.receive(late) == Opened(B, b"sealed with the old session", False)
-    assert right.receive(ROUTE, left.seal(b"new")) == Opened(A, b"new", True, 2)
-    assert left.receive(right.seal(ROUTE, b"new")) == Opened(B, b"new", True)
-    assert right.open_count == 1
+    left.forget_previous_keys()  # not yet, because the other side has not used the new ones
+    assert left.receive(late) == Received(B, b"sealed with the old session")
+    assert right.receive(ROUTE, left.seal(b"new")) == Received(A, b"new")
+    assert left.receive(right.seal(ROUTE, b"new")) == Received(B, b"new")
     assert right.half_open_count == 0
+    left.forget_previous_keys()
     with pytest.raises(UnknownSession):
         left.receive(late)
 
@@ -228,12 +207,12 @@ def test_a_session_needs_new_keys_after_many_messages_or_an_hour() -> None:
     assert not left.needs_rekey()
     assert not left.needs_rekey(3599)
     assert left.needs_rekey(3600)
-    assert left._session is not None
-    left._session.seal.counter = channel.REKEY_MESSAGES
+    assert left.channel is not None
+    left.channel.sealer.counter = channel.REKEY_MESSAGES
     assert left.needs_rekey()
     shake(left, right, is_rekey=True)
     assert not left.needs_rekey()
-    left._session.opener.highest = channel.REKEY_MESSAGES
+    left.channel.opener.highest = channel.REKEY_MESSAGES
     assert left.needs_rekey()
     assert not initiator().needs_rekey(10_000)
 
@@ -243,7 +222,7 @@ def test_a_new_hello_drops_the_old_session() -> None:
     left, right = connected()
     old = right.seal(ROUTE, b"x")
     left.hello()
-    assert not left.is_established
+    assert left.channel is None
     with pytest.raises(UnknownSession):
         left.receive(old)
 
@@ -264,7 +243,7 @@ def test_messages_for_an_old_connection_do_not_open_on_a_new_one() -> None:
     left.receive(reply)
     with pytest.raises(UnknownSession):
         left.receive(answer.reply_frame)
-    assert right.receive(b"new route", left.seal(b"x")) == Opened(A, b"x", True, 2)
+    assert right.receive(b"new route", left.seal(b"x")) == Received(A, b"x")
 
 
 def test_a_welcome_to_an_older_hello_is_ignored() -> None:
@@ -274,7 +253,7 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
     late, reply = welcome(right, first), welcome(right, second)
     with pytest.raises(UnknownSession):
         left.receive(late)
-    assert isinstance(left.receive(reply), Established)
+    assert isinstance(left.receive(reply), Channel)
     with pytest.raises(UnknownSession):
         left.receive(reply)
 
@@ -294,9 +273,9 @@ def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_interva
         answered.append(number)
     assert answered == [1, 2, 4, 8, 16, 32, 64, 128, 192]
     assert left.receive(answer.reply_frame) == RehelloWanted()
-    assert left.is_established
+    assert left.channel is not None
     shake(left, restarted)
-    assert restarted.receive(ROUTE, left.seal(b"x")) == Opened(A, b"x", True, 1)
+    assert restarted.receive(ROUTE, left.seal(b"x")) == Received(A, b"x")
 
 
 # ------------------------------------------------------------------------------------- refusals and their messages
@@ -318,7 +297,7 @@ def test_a_wrong_secret_is_explained() -> None:
         None,
     )
     assert ours in answer.message
-    assert not left.is_established
+    assert left.channel is None
 
 
 def test_repeated_refusals_on_a_connection_are_rare() -> None:
@@ -342,7 +321,7 @@ def test_a_node_with_both_secrets_falls_back_to_the_old_one() -> None:
     assert rejected.retry_epoch_index == 1
     left.use_epoch(1)
     shake(left, right)
-    assert right.receive(ROUTE, left.seal(b"x")) == Opened(A, b"x", True, 1)
+    assert right.receive(ROUTE, left.seal(b"x")) == Received(A, b"x")
 
 
 @pytest.mark.parametrize("theirs", [[NEW], [NEW, OLD], [OLD, NEW]])
@@ -387,7 +366,7 @@ def test_a_welcome_from_an_unexpected_node_is_refused() -> None:
     left._expected_peer = "c"  # as if "b" answered a HELLO that is meant for "c"
     with pytest.raises(WrongPeer):
         left.receive(reply)
-    assert not left.is_established
+    assert left.channel is None
 
 
 def test_a_welcome_from_a_client_is_refused() -> None:
@@ -448,7 +427,7 @@ def test_a_refusal_of_an_unknown_hello_is_ignored() -> None:
     left, _ = connected()
     with pytest.raises(UnknownSession):
         left.receive(answer.reply_frame)
-    assert left.is_established
+    assert left.channel is not None
 
 
 @pytest.mark.parametrize(
@@ -536,27 +515,25 @@ def test_a_responder_accepts_no_hints() -> None:
 
 def sealed_under(
     *, cluster: str = "shop", receiver: ChannelIdentity = B, sender: ChannelIdentity = A, direction: int = 0
-) -> tuple[Responder, bytes]:
+) -> tuple[Accepting, bytes]:
     """Return a live responder, and a message sealed with the right key but other authenticated data."""
     left, right = connected()
-    session = right._routes[ROUTE]
-    assert left._session is not None
-    sealer = left._session.seal
+    assert left.channel is not None
+    sealer = left.channel.sealer
     aad = cbor.encode(
         (
             *("coordlib", 1, cluster, sender.node, sender.incarnation),
             *(receiver.node, receiver.incarnation, direction, KEYS.epoch_ids[0]),
         )
     )
-    sealer._aad_tail = cose._bstr(aad)
-    assert session.is_live
+    sealer._aad_tail = cbor.encode(aad)
     return right, sealer.seal(b"x")
 
 
 def test_the_helper_builds_the_real_authenticated_data() -> None:
     """Otherwise the next test would prove nothing."""
     right, frame = sealed_under()
-    assert right.receive(ROUTE, frame) == Opened(A, b"x", False)
+    assert right.receive(ROUTE, frame) == Received(A, b"x")
 
 
 @pytest.mark.parametrize(
@@ -598,13 +575,13 @@ def test_a_message_changed_at_any_byte_is_refused_by_either_end() -> None:
             changed[position] ^= mask
             with pytest.raises(ProtocolError):
                 left.receive(bytes(changed))
-    assert right.receive(ROUTE, to_right) == Opened(A, b"payload", False)
-    assert left.receive(to_left) == Opened(B, b"payload", False)
+    assert right.receive(ROUTE, to_right) == Received(A, b"payload")
+    assert left.receive(to_left) == Received(B, b"payload")
 
 
 def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
     """HELLO and WELCOME are refused, answered with REJECT, or ignored."""
-    left, right = initiator(), responder(half_open_max=1000)
+    left, right = initiator(), responder(routes_max=1000)
     hello = left.hello()
     reply = welcome(right, hello)
     before = right.half_open_count
@@ -623,8 +600,8 @@ def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
         for frame in (bytes(changed), reply[:position]):
             with pytest.raises(ProtocolError):
                 left.receive(frame)
-    assert not left.is_established
-    assert left.receive(reply) == Established(B)
+    assert left.channel is None
+    assert left.receive(reply).peer == B
 
 
 def test_replayed_messages_are_refused() -> None:
@@ -657,11 +634,9 @@ def test_a_replayed_hello_takes_no_route_and_disturbs_no_session() -> None:
         assert isinstance(replayed, HelloAccepted)
         with pytest.raises(UnknownSession):
             left.receive(replayed.reply_frame)
-    assert right.peer_of(b"thief") is None
-    with pytest.raises(LocalProtocolError):
-        right.seal(b"thief", b"x")
-    assert right.receive(ROUTE, left.seal(b"y")) == Opened(A, b"y", False)
-    assert left.receive(right.seal(ROUTE, b"z")) == Opened(B, b"z", True)
+    assert b"thief" not in right.channels
+    assert right.receive(ROUTE, left.seal(b"y")) == Received(A, b"y")
+    assert left.receive(right.seal(ROUTE, b"z")) == Received(B, b"z")
 
 
 def test_a_message_opens_only_on_the_route_of_its_session() -> None:
@@ -669,7 +644,7 @@ def test_a_message_opens_only_on_the_route_of_its_session() -> None:
     left, right = connected()
     frame = left.seal(b"x")
     assert isinstance(right.receive(b"thief", frame), RejectFrame)
-    assert right.receive(ROUTE, frame) == Opened(A, b"x", False)
+    assert right.receive(ROUTE, frame) == Received(A, b"x")
 
 
 def test_reflected_handshake_frames_are_refused() -> None:
@@ -739,7 +714,7 @@ def test_an_authenticated_hello_with_a_wrong_field_is_malformed(position: int, v
 
 def test_half_open_sessions_are_bounded_and_the_oldest_is_dropped() -> None:
     """A flood of HELLOs can disturb other handshakes, but no live session."""
-    live, right = initiator(), responder(half_open_max=4)
+    live, right = initiator(), responder(routes_max=4)
     shake(live, right)
     right.receive(ROUTE, live.seal(b"x"))
     waiting = [initiator(seed=10 + n) for n in range(6)]
@@ -747,8 +722,8 @@ def test_half_open_sessions_are_bounded_and_the_oldest_is_dropped() -> None:
         shake(left, right, b"route %d" % n)
     assert right.half_open_count == 4
     assert isinstance(right.receive(b"route 0", waiting[0].seal(b"x")), RejectFrame)
-    assert isinstance(right.receive(b"route 5", waiting[5].seal(b"x")), Opened)
-    assert isinstance(right.receive(ROUTE, live.seal(b"x")), Opened)
+    assert isinstance(right.receive(b"route 5", waiting[5].seal(b"x")), Received)
+    assert isinstance(right.receive(ROUTE, live.seal(b"x")), Received)
 
 
 def test_a_route_has_one_half_open_session() -> None:
@@ -759,57 +734,31 @@ def test_a_route_has_one_half_open_session() -> None:
     assert right.half_open_count == 1
 
 
-def test_open_sessions_are_bounded_and_a_silent_one_is_dropped() -> None:
-    """Recently used sessions stay. The peer of a dropped session is told to send HELLO again."""
-    right = responder(open_max=3)
-    peers = [initiator(seed=10 + n) for n in range(4)]
-    for n in (0, 1, 2):
-        shake(peers[n], right, b"route %d" % n)
-        right.receive(b"route %d" % n, peers[n].seal(b"x"))
-    shake(peers[3], right, b"route 3")
-    right.receive(b"route 3", peers[3].seal(b"x"))  # all were used recently: the oldest is dropped
-    assert right.open_count == 3
-    answer = rejection(right, peers[0].seal(b"x"), b"route 0")
-    assert peers[0].receive(answer.reply_frame) == RehelloWanted()
-    right.receive(b"route 2", peers[2].seal(b"x"))  # 1 has been silent since
-    shake(peers[0], right, b"route 0")
-    assert isinstance(right.receive(b"route 0", peers[0].seal(b"x")), Opened)
-    assert right.peer_of(b"route 1") is None
-    assert right.peer_of(b"route 2") == A
-
-
 def test_the_table_of_faults_is_bounded() -> None:
-    right = responder(open_max=3)
+    right = responder(routes_max=3)
     left, _ = connected()
     for n in range(50):
         rejection(right, left.seal(b"x"), b"%d" % n)
     assert len(right._faults) == 3
 
 
-def test_dropping_a_route_removes_all_its_state() -> None:
-    """Its session, its pending handshake and its faults."""
-    left, right = connected()
-    shake(left, right, is_rekey=True)
+def test_dropping_a_route_ends_its_pending_handshake() -> None:
+    left, right = initiator(), responder()
+    shake(left, right)
     right.drop(ROUTE)
     right.drop(b"never heard of")
-    assert right.open_count == right.half_open_count == 0
-    assert right.peer_of(ROUTE) is None
     assert isinstance(right.receive(ROUTE, left.seal(b"x")), RejectFrame)
 
 
-def test_wiped_ends_can_neither_seal_nor_open() -> None:
+def test_wiped_ends_cannot_begin_or_finish_a_handshake() -> None:
     """A forked child must not act as its parent."""
     keys = ClusterKeys.from_secrets([OLD], "shop")
-    left, right = connected(initiator(keys), responder(keys))
+    left, right = initiator(keys), responder(keys)
+    shake(left, right)
     frame = left.seal(b"x")
     keys.wipe()
     left.wipe()
     right.wipe()
-    assert not left.is_established
-    with pytest.raises(LocalProtocolError):
-        left.seal(b"x")
-    with pytest.raises(LocalProtocolError):
-        right.seal(ROUTE, b"x")
     with pytest.raises(ForkedError):
         left.hello()
     assert isinstance(right.receive(ROUTE, frame), RejectFrame)
@@ -836,7 +785,7 @@ def test_an_identity_that_peers_would_refuse_is_refused_locally(identity: Channe
 # ------------------------------------------------------------------------------------- fuzz
 
 
-def attempt(left: Initiator, right: Responder, frame: bytes) -> None:
+def attempt(left: Dialing, right: Accepting, frame: bytes) -> None:
     for receive in (left.receive, lambda data: right.receive(ROUTE, data)):
         try:
             receive(frame)
@@ -854,7 +803,7 @@ def test_arbitrary_frames_raise_only_protocol_errors(body: bytes, head: bytes) -
     left, right = connected()
     left.hello(is_rekey=True)
     attempt(left, right, head + body)
-    assert isinstance(right.receive(ROUTE, left.seal(b"still here")), Opened)
+    assert isinstance(right.receive(ROUTE, left.seal(b"still here")), Received)
 
 
 @fuzz
@@ -877,4 +826,4 @@ def test_changed_frames_raise_only_protocol_errors(data: st.DataObject) -> None:
         at = data.draw(st.integers(0, len(frame)))
         frame[at : at + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=4))
     attempt(left, right, bytes(frame))
-    assert isinstance(right.receive(ROUTE, left.seal(b"still here")), Opened)
+    assert isinstance(right.receive(ROUTE, left.seal(b"still here")), Received)

@@ -91,23 +91,22 @@ def test_peek_returns_the_key_id_and_the_payload() -> None:
 
 def pair(external: bytes = b"external") -> tuple[cose.Encrypt0Seal, cose.Encrypt0Opener]:
     return (
-        cose.Encrypt0Seal(KEY, IV, b"kidk", external, prefix=b"\xc1\x01"),
-        cose.Encrypt0Opener(KEY, IV, b"kidk", external),
+        cose.Encrypt0Seal(KEY, IV, b"kidk", external, b"\xc1\x01"),
+        cose.Encrypt0Opener(KEY, IV, b"kidk", external, b"\xc1\x01"),
     )
 
 
 def open_frame(opener: cose.Encrypt0Opener, frame: bytes) -> bytes:
     assert cose.session_kid(frame, 2) == b"kidk"
-    return opener.open(frame, 2)
+    return opener.open(frame)
 
 
-@pytest.mark.parametrize("size", [0, 1, 7, 8, 9, 200, 239, 240, 241, 4096, 65_519, 65_520, 65_521, 300_000])
+@pytest.mark.parametrize("size", [0, 1, 200, 300_000])
 def test_sealed_messages_of_all_lengths_open(size: int) -> None:
-    """Every form of the ciphertext's length field, and both sides of each boundary."""
     seal, opener = pair()
     plaintext = bytes(size)
     frame = seal.seal(plaintext)
-    assert len(frame) <= 2 + size + cose.SEALED_OVERHEAD_MAX
+    assert len(frame) == 2 + size + cose.SEALED_OVERHEAD
     assert plaintext == open_frame(opener, frame)
 
 
@@ -187,7 +186,7 @@ def test_a_message_changed_at_any_byte_does_not_open(size: int) -> None:
         with pytest.raises(ProtocolError):
             if cose.session_kid(bytes(changed), 2) != b"kidk":
                 raise MalformedFrame("another session")
-            opener.open(bytes(changed), 2)
+            opener.open(bytes(changed))
     assert open_frame(opener, frame) == bytes(size)
 
 
@@ -198,18 +197,17 @@ def test_a_truncated_or_extended_message_does_not_open(size: int) -> None:
     for end in range(len(frame)):
         with pytest.raises(ProtocolError):
             cose.session_kid(frame[:end], 2)
-            opener.open(frame[:end], 2)
+            opener.open(frame[:end])
     with pytest.raises(MalformedFrame):
-        opener.open(frame + b"\x00", 2)
+        opener.open(frame + b"\x00")
     assert open_frame(opener, frame) == bytes(size)
 
 
 def test_the_length_of_the_ciphertext_has_one_encoding() -> None:
-    """Longer encodings of the same length are refused, so a message has only one form."""
+    """Other encodings of the same length are refused, so a message has only one form."""
     seal, opener = pair()
     frame = seal.seal(bytes(100))
-    assert frame[20:22] == b"\xa0\x58" or frame[19:21] == b"\xa0\x58"
-    at = frame.index(b"\xa0\x58") + 1
-    for head in (b"\x59\x00", b"\x5a\x00\x00\x00", b"\x5b" + bytes(7)):
+    assert frame[19:25] == b"\xa0\x5a\0\0\0\x74"
+    for head in (b"\x58", b"\x59\x00", b"\x5b" + bytes(7)):
         with pytest.raises(MalformedFrame):
-            opener.open(frame[:at] + head + frame[at + 1 :], 2)
+            opener.open(frame[:20] + head + frame[24:])

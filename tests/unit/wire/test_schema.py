@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, get_args, get_origin, get_type_hints
 
+import cbor2
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -34,6 +36,7 @@ from coordlib.raft.messages import (
 )
 from coordlib.wire import schema
 from coordlib.wire.faults import MalformedMessage
+from coordlib.wire.layout import INT_MAX, NAME_MAX
 from coordlib.wire.messages import (
     Announce,
     CallStatus,
@@ -68,7 +71,7 @@ from coordlib.wire.messages import (
     StatusReply,
     WireRequest,
 )
-from coordlib.wire.schema import INT_MAX, KINDS, LIMITS, Message, decode_messages, encode_messages
+from coordlib.wire.schema import KINDS, LIMITS, Message, decode_messages, encode_messages
 
 fuzz = settings(max_examples=200)
 
@@ -143,9 +146,45 @@ def rows(*messages: tuple[int, Message]) -> Any:
     return cbor.decode(encode_messages(messages))
 
 
+def widened(value: Any, hint: Any = None) -> bytes:
+    """Encode a value in the fixed layout, without any check. `hint` tells records from other arrays."""
+    if type(value) is int and 0 <= value < 2**64:
+        return b"\x1b" + value.to_bytes(8)
+    if isinstance(value, bytes | str):
+        content = value if isinstance(value, bytes) else value.encode()
+        return (b"\x5a" if isinstance(value, bytes) else b"\x7a") + len(content).to_bytes(4) + content
+    if not isinstance(value, list):
+        return cbor2.dumps(value)
+    parts = hints_of(hint)
+    if parts[-1:] == [...]:
+        return b"\x9a" + len(value).to_bytes(4) + b"".join(widened(item, parts[0]) for item in value)
+    return bytes([0x80 + len(value)]) + b"".join(map(widened, value, [*parts, *[None] * len(value)]))
+
+
+def hints_of(hint: Any) -> list[Any]:
+    return list(get_type_hints(hint).values() if hasattr(hint, "_fields") else get_args(hint))
+
+
+def encoded(batch: Any) -> bytes:
+    """Encode a batch of plain lists, which may be invalid, in the fixed layout."""
+    if not isinstance(batch, list):
+        return widened(batch)
+    parts = [b"\x9a" + len(batch).to_bytes(4)]
+    for row in batch:
+        if isinstance(row, list) and row and type(row[0]) is int and 0 <= row[0] < 256:
+            hints = [None, *FIELDS.get(row[0], ()), *[None] * len(row)]
+            parts += [bytes([0x80 + len(row), 0x18, row[0]]), *map(widened, row[1:], hints)]
+        else:
+            parts.append(widened(row))
+    return b"".join(parts)
+
+
+FIELDS = {kind: hints_of(cls) for cls, kind in KINDS.items()}
+
+
 def refused(value: object) -> MalformedMessage:
     with pytest.raises(MalformedMessage) as caught:
-        decode_messages(cbor.encode(value))
+        decode_messages(encoded(value))
     assert isinstance(caught.value, RemoteProtocolError)
     assert caught.value.code == "malformed-authenticated"
     return caught.value
@@ -168,10 +207,16 @@ def test_numbers_and_fields_of_kinds_are_those_of_the_documented_format() -> Non
 
 def test_encoded_messages_do_not_change() -> None:
     """Wire: one short message and one with entries, byte by byte."""
-    assert encode_messages([(0, Heartbeat(3, 99, 18))]).hex() == "8186050003186312f5"
-    message = AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 1, b"ab"),))
-    expected = "818803070318640218631181830301426162"
-    assert encode_messages([(7, message)]).hex() == expected
+    assert encode_messages([(0, HeartbeatReply(3, 18))]) == bytes.fromhex(
+        "9a00000001 84 1806 1b0000000000000000 1b0000000000000003 1b0000000000000012"
+    )
+    assert encode_messages(
+        [(7, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 1, b"ab"),)))]
+    ) == bytes.fromhex(
+        "9a00000001 88 1803 1b0000000000000007"
+        "1b0000000000000003 1b0000000000000064 1b0000000000000002 1b0000000000000063 1b0000000000000011"
+        "9a00000001 84 1b0000000000000003 1b0000000000000065 1b0000000000000001 5a00000002 6162"
+    )
 
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
@@ -195,16 +240,6 @@ def test_a_batch_keeps_its_order_and_its_groups() -> None:
     batch = [(group, message) for group in (0, 1, INT_MAX) for message in EXAMPLES]
     assert batch == decode_messages(encode_messages(batch))
     assert decode_messages(encode_messages([])) == []
-
-
-@pytest.mark.parametrize("first", [100, 102, 0])
-def test_entries_with_gaps_are_not_sent(first: int) -> None:
-    """The receiver would give them other indexes."""
-    with pytest.raises(LocalProtocolError):
-        encode_messages([(0, AppendEntries(3, 100, 2, 99, 17, (Entry(3, first, 1, b""),)))])
-    gap = (Entry(3, 101, 1, b""), Entry(3, 103, 1, b""))
-    with pytest.raises(LocalProtocolError):
-        encode_messages([(0, AppendEntries(3, 100, 2, 99, 17, gap))])
 
 
 @pytest.mark.parametrize(
@@ -253,7 +288,7 @@ def test_every_field_of_every_message_has_one_type_and_range(message: Message) -
             parent[key] = bad
             refused(data)
         parent[key] = original
-    assert decode_messages(cbor.encode(data)) == [(0, message)]
+    assert decode_messages(encoded(data)) == [(0, message)]
 
 
 def places(value: list[Any]) -> list[tuple[list[Any], int]]:
@@ -303,19 +338,10 @@ def test_one_bad_message_refuses_the_whole_batch() -> None:
     refused(data)
 
 
-def test_entries_beyond_the_highest_index_are_refused() -> None:
-    data = rows((0, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 1, b""),))))
-    data[0][3] = INT_MAX
-    refused(data)
-    data[0][3] = INT_MAX - 1
-    ((_, message),) = decode_messages(cbor.encode(data))
-    assert isinstance(message, AppendEntries)
-    assert message.entries[0].index == INT_MAX
-
-
 def test_an_entry_kind_is_one_byte() -> None:
     data = rows((0, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 255, b""),))))
-    data[0][7][0][1] = 256
+    assert decode_messages(encoded(data))
+    data[0][7][0][2] = 256
     refused(data)
 
 
@@ -354,7 +380,7 @@ def longer(where: tuple[str, str], by: int) -> Message:
     return message
 
 
-@pytest.mark.parametrize("where", list(LIMITS), ids=".".join)
+@pytest.mark.parametrize("where", [where for where in LIMITS if where != ("Entry", "kind")], ids=".".join)
 def test_every_length_is_bounded_and_the_bound_itself_is_allowed(where: tuple[str, str]) -> None:
     """For each entry of LIMITS."""
     allowed = longer(where, 0)
@@ -374,58 +400,125 @@ def test_names_inside_arrays_are_bounded() -> None:
             decode_messages(encode_messages([(0, message)]))
 
 
+QUERY = "9a00000001 84 180c 1b0000000000000000 1b0000000000000001 f4"
+
+
 @pytest.mark.parametrize(
     ("data", "why"),
     [
         ("", "empty"),
-        ("8000", "trailing byte"),
-        ("9f830c0001ff", "indefinite array"),
-        ("81830c00c001", "tag"),
-        ("81830c00c24101", "big number"),
-        ("81830c00f7", "undefined"),
-        ("81830c00e0", "simple value"),
-        ("81830c00a2010201f6", "duplicate keys"),
-        ("81830c0f", "truncated"),
-        ("81" * 40 + "00", "too deep"),
-        ("9bffffffffffffffff00", "an array of 16 EiB"),
+        (QUERY + "00", "trailing byte"),
+        (QUERY[:-2], "truncated"),
+        (QUERY[:-2] + "f7", "undefined"),
+        ("81 84 0c 00 01 f4", "the shortest encoding instead of the fixed one"),
+        ("9affffffff" + QUERY[10:], "four billion messages"),
+        ("9a00000001 84 180e 1b0000000000000000 7a00000001 ff 7a00000000", "not UTF-8"),
+        ("9a00000001 84 180d 1b0000000000000000 1b0000000000000001 5a00000002 00", "truncated string"),
     ],
 )
 def test_invalid_cbor_of_an_authenticated_peer_has_its_own_code(data: str, why: str) -> None:
     """The peer has a bug or is compromised, so the code is not that of other invalid CBOR."""
+    assert decode_messages(bytes.fromhex(QUERY)) == [(0, StatusQuery(1))]
     with pytest.raises(MalformedMessage) as caught:
         decode_messages(bytes.fromhex(data))
     assert caught.value.code == "malformed-authenticated", why
 
 
-def test_integers_may_have_a_longer_encoding() -> None:
-    """It is not canonical, but unambiguous. A check would cost a second encoding of every message."""
-    assert decode_messages(bytes.fromhex("81840c001b0000000000000001f4")) == [(0, StatusQuery(1))]
+# -- the comparison with cbor2
+
+
+def values(hint: Any, where: tuple[str, str] = ("", "")) -> st.SearchStrategy[Any]:
+    """Generate valid values of a declared type."""
+    if hint is int:
+        return st.integers(0, LIMITS.get(where, INT_MAX))
+    if hint in (bool, bytes, str):
+        return {bool: st.booleans(), bytes: st.binary(max_size=16), str: st.text(max_size=16)}[hint]
+    if hasattr(hint, "_fields"):
+        return st.builds(
+            hint, *[values(h, (hint.__name__, name)) for name, h in get_type_hints(hint).items()]
+        )
+    parts = get_args(hint)
+    return (
+        st.lists(values(parts[0]), max_size=4).map(tuple) if ... in parts else st.tuples(*map(values, parts))
+    )
+
+
+BATCHES = st.lists(st.tuples(values(int), st.one_of(*map(values, KINDS))), max_size=3)
+
+
+def plain(value: Any) -> Any:
+    return [plain(item) for item in value] if isinstance(value, tuple | list) else value
+
+
+def as_rows(batch: list[tuple[int, Message]]) -> Any:
+    return plain([(KINDS[type(message)], group, *message) for group, message in batch])
+
+
+def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
+    """Check a value from cbor2 against a declaration, in the obvious way."""
+    if hint is int:
+        return type(value) is int and 0 <= value <= LIMITS.get(where, INT_MAX)
+    if hint in (bool, bytes, str):
+        return type(value) is hint and (hint is bool or len(value) <= LIMITS.get(where, NAME_MAX))
+    parts = hints_of(hint)
+    if type(value) is not list:
+        return False
+    if ... in parts:
+        element = (where[0], f"{where[1]}[]")
+        return len(value) <= LIMITS[where] and all(conforms(item, parts[0], element) for item in value)
+    places = [where] * len(parts) if get_origin(hint) else [(hint.__name__, name) for name in hint._fields]
+    return len(value) == len(parts) and all(map(conforms, value, parts, places))
+
+
+def read_by_cbor2(data: bytes) -> Any:
+    """Return the rows of a batch if cbor2 can read them, they are valid, and they are in the fixed layout. Else None."""
+    classes = {kind: cls for cls, kind in KINDS.items()}
+    with suppress(cbor.CBORError, KeyError, TypeError, ValueError):
+        batch = cbor.decode(data)
+        if all(conforms(group, int) and conforms(rest, classes[kind]) for kind, group, *rest in batch):
+            return batch if type(batch) is list and encoded(batch) == data else None
+    return None
+
+
+def assert_agrees_with_cbor2(data: bytes) -> None:
+    try:
+        ours = as_rows(decode_messages(data))
+    except MalformedMessage:
+        ours = None
+    assert repr(ours) == repr(read_by_cbor2(data))  # by repr, because True equals 1
+
+
+@fuzz
+@given(BATCHES)
+def test_any_batch_is_valid_cbor_with_the_same_values(batch: list[tuple[int, Message]]) -> None:
+    data = encode_messages(batch)
+    assert repr(cbor2.loads(data)) == repr(as_rows(batch))
+    assert repr(decode_messages(data)) == repr(batch)
+
+
+@fuzz
+@given(BATCHES, st.data())
+def test_a_damaged_batch_is_accepted_exactly_if_cbor2_finds_it_valid(
+    batch: list[tuple[int, Message]], data: st.DataObject
+) -> None:
+    """Some bytes are replaced, removed or inserted."""
+    damaged = bytearray(encode_messages(batch))
+    for _ in range(data.draw(st.integers(1, 3))):
+        at = data.draw(st.integers(0, len(damaged)))
+        damaged[at : at + data.draw(st.integers(0, 2))] = data.draw(st.binary(max_size=2))
+    assert_agrees_with_cbor2(bytes(damaged))
+
+
+@pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
+def test_the_decoder_agrees_with_cbor2_about_every_truncation_and_damaged_byte(message: Message) -> None:
+    data = encode_messages([(0, message)])
+    for at in range(min(len(data), 200)):
+        assert_agrees_with_cbor2(data[:at])
+        for bit in (0x01, 0x20, 0x80):
+            assert_agrees_with_cbor2(data[:at] + bytes([data[at] ^ bit]) + data[at + 1 :])
 
 
 @fuzz
 @given(st.binary(max_size=80))
 def test_arbitrary_bytes_raise_only_malformed_message(data: bytes) -> None:
-    try:
-        decode_messages(data)
-    except MalformedMessage:
-        pass
-
-
-@fuzz
-@given(st.data())
-def test_changed_batches_are_refused_or_survive_a_round_trip(
-    data: st.DataObject,
-) -> None:
-    """Some bytes are replaced, removed or inserted."""
-    chosen = data.draw(st.lists(st.sampled_from(EXAMPLES), min_size=1, max_size=4))
-    encoded = bytearray(encode_messages([(0, message) for message in chosen]))
-    for _ in range(data.draw(st.integers(1, 4))):
-        at = data.draw(st.integers(0, len(encoded) - 1))
-        encoded[at : at + data.draw(st.integers(0, 2))] = data.draw(st.binary(max_size=3))
-        if not encoded:
-            break
-    try:
-        batch = decode_messages(bytes(encoded))
-    except MalformedMessage:
-        return
-    assert batch == decode_messages(encode_messages(batch))
+    assert_agrees_with_cbor2(data)

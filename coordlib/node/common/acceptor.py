@@ -1,0 +1,177 @@
+"""
+The connections that other nodes open to a member: their handshakes, and who is admitted as what. Sans-I/O.
+
+A new connection starts with `Acceptor._admit` as its handler. That method decides whether the peer is a member or a client,
+and installs the kernel's handler for that role, so later frames reach the kernel without further checks. Whatever could
+change the decision resets the handler, and the next frame is checked again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.errors import ProtocolError
+from coordlib.node.common.connection import Batch, Connection, FaultLog, MemberListener
+from coordlib.transport.base import FrameTransport
+from coordlib.wire.channel import Channel, Opened, RejectFrame, Responder
+from coordlib.wire.faults import SealBroken
+from coordlib.wire.quarantine import Quarantine
+from coordlib.wire.schema import decode_messages
+
+__all__ = ["Acceptor"]
+
+CONNECTIONS_MAX: Final = 32_768
+"""Above `Tuning.clients_max`. One more replaces an idle connection, whose peer then has to repeat the handshake."""
+
+
+class Acceptor:
+    """
+    See the module's docstring.
+
+    Args:
+        name: The name of this member.
+        on_restart: Called with the name of a member that connects from a new process.
+
+    Attributes:
+        connections: The connections that have completed a handshake, by route.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        transport: FrameTransport,
+        responder: Responder,
+        kernel: MemberListener,
+        faults: FaultLog,
+        on_restart: Callable[[str], None],
+    ) -> None:
+        self.connections: dict[bytes, Connection[bytes]] = {}
+        self._name = name
+        self._transport = transport
+        self._responder = responder
+        self._kernel = kernel
+        self._faults = faults
+        self._on_restart = on_restart
+        self._quarantine = Quarantine()
+        # By member: the incarnation of its newest run, and the number of that run's newest HELLO.
+        self._incarnations: dict[str, tuple[int, int]] = {}
+
+    # -- handshakes ----------------------------------------------------------------------------------------
+
+    def handshake(self, route: bytes, frame: bytes, now: int) -> None:
+        """Handle a frame that does not belong to an established connection."""
+        if self._quarantine.is_quarantined(route.hex(), now):
+            self._faults.counters["quarantined"] += 1
+            return
+        try:
+            result = self._responder.receive(route, frame)
+            if not isinstance(result, Opened):
+                self._transport.reply(route, result.reply_frame)
+                if isinstance(result, RejectFrame):
+                    self._faults.report("", result.code, f"refused a peer: {result.message}", now)
+                return
+            self._add(route, result.channel)
+            messages = decode_messages(result.plaintext)
+        except ProtocolError as error:
+            self.report_bad_frame(route, error, now)
+            return
+        self._admit(route, messages, now)
+
+    def report_bad_frame(self, route: bytes, error: ProtocolError, now: int) -> None:
+        """Report a dropped frame, and disconnect a peer that keeps failing authentication."""
+        if isinstance(error, SealBroken) and self._quarantine.record(route.hex(), now):
+            self._transport.drop_route(route)
+            self.drop(route)
+        self._faults.report("", error.code, f"dropped a bad message: {error}", now)
+
+    def _add(self, route: bytes, channel: Channel) -> None:
+        connections = self.connections
+        connections.pop(route, None)
+        while len(connections) >= CONNECTIONS_MAX:
+            oldest = next(iter(connections.values()))
+            if oldest.was_used:  # it gets a second chance, at the end of the queue
+                oldest.was_used = False
+                connections[oldest.address] = connections.pop(oldest.address)
+            else:
+                self.drop(oldest.address)
+        connections[route] = Connection(route, channel, self._admit, route)
+
+    def drop(self, route: bytes, unsent: Batch = ()) -> None:
+        """Forget a route. If it leads to a client, tell the kernel, along with the messages that could not be sent."""
+        self.connections.pop(route, None)
+        self._responder.drop(route)
+        if unsent or self._kernel.can_reach(route):
+            self._kernel.client_gone(route, unsent)
+
+    def route_ended(self, route: bytes) -> None:
+        """Detach a client whose connection was lost. A member keeps its keys, because its last frames may still arrive."""
+        if self._kernel.can_reach(route):
+            self.drop(route)
+
+    def wipe(self) -> None:
+        """Forget all keys."""
+        self.connections.clear()
+        self._responder.wipe()
+
+    # -- admission -----------------------------------------------------------------------------------------
+
+    def _admit(self, route: bytes, messages: Batch, now: int) -> None:
+        connection = self.connections[route]
+        admit = self._admit_member if connection.channel.peer.is_member else self._admit_client
+        admit(connection, messages, now)
+
+    def _admit_client(self, connection: Connection[bytes], messages: Batch, now: int) -> None:
+        kernel, route = self._kernel, connection.address
+        if not kernel.can_reach(route):
+            if not self._transport.has_room():
+                text = (
+                    "refused a client: there are too many for this process's limit of open files (ulimit -Hn)"
+                )
+                self._faults.report("", "no-room", text, now)
+                self._transport.drop_route(route)
+                self.drop(route)
+                return
+            detached = kernel.client_attached(route, connection.channel.peer.node)
+            if detached in self.connections:
+                self._reset(self.connections[detached])
+        connection.handler = kernel.client_messages
+        kernel.client_messages(route, messages, now)
+
+    def _admit_member(self, connection: Connection[bytes], messages: Batch, now: int) -> None:
+        kernel, channel = self._kernel, connection.channel
+        name, incarnation = channel.peer.node, channel.peer.incarnation
+        if name == self._name:
+            text = f"another member has this node's own name {name!r}: give every member its own"
+            self._faults.report("", "not-a-member", text, now)
+            return
+        if not kernel.admits(name, channel.peer.disk_id):
+            self._faults.counters["strangers"] += 1
+            kernel.stranger_messages(name, connection.address, messages)
+            return
+        newest, hello_number = self._incarnations.get(name, (incarnation, 0))
+        if incarnation != newest and channel.hello_number < hello_number:
+            self._faults.counters["stale-incarnation"] += 1  # sent by an earlier run of the member
+            self.drop(connection.address)
+            return
+        self._incarnations[name] = incarnation, max(hello_number, channel.hello_number)
+        kernel.peer_incarnation(name, incarnation)
+        if incarnation != newest:
+            self.recheck_members()
+            self._on_restart(name)
+        connection.handler, connection.source = kernel.peer_messages, name
+        kernel.peer_messages(name, messages, now)
+
+    def recheck_members(self) -> None:
+        """Check the admission of every member again at its next frame."""
+        for connection in self.connections.values():
+            if connection.channel.peer.is_member:
+                self._reset(connection)
+
+    def forget_member(self, name: str) -> None:
+        """Forget the processes that have had this name, because it now belongs to a new member."""
+        self._incarnations.pop(name, None)
+        self.recheck_members()
+
+    def _reset(self, connection: Connection[bytes]) -> None:
+        connection.handler, connection.source = self._admit, connection.address
