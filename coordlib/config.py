@@ -195,7 +195,7 @@ class Tuning:
     apply_max: int = 1000
     """Entries that are applied before the node looks at its input again."""
     apply_batch: int = 64
-    """A follower waits a few milliseconds until it has so many entries to apply."""
+    """A follower without watches applies entries when it has this many, or after 100 ms."""
 
     scan_items_max: int = 4096
     """Items in one page of a map."""
@@ -221,8 +221,8 @@ class Tuning:
 
     append_entries_max: int = 1024
     """Entries in one AppendEntries message. Others go into the next message."""
-    spare_batch_ms: int = 10
-    """Entries gather so long for a follower that commits do not need. If a needed one stalls, one write is so much later."""
+    spare_batch_ms: int = 50
+    """How long entries gather for a follower that commits do not need. With 0, every follower gets every entry at once."""
     probe_size_bytes_max: int = 1 << 16
     """Bytes of entries in an AppendEntries message to a follower whose log is not known yet."""
     inflight_messages_max: int = 64

@@ -31,8 +31,9 @@ class RaftConfig:
     uncommitted_size_bytes_max: int = 32 << 20  # beyond: Overloaded
     committed_entries_max: int = 4096  # in one Ready, so that a long log does not stall the caller
     reads_pending_max: int = 100_000  # beyond: Overloaded
-    commit_notice_ticks: int = 5  # how long a commit index waits for an AppendEntries to piggyback on
-    spare_batch_ticks: int = 0  # how long entries gather for a follower that the last commit did not need
+    spare_batch_ticks: int = 0  # how long entries gather for a spare follower (see `leader`); 0: they do not
+    spare_batch_entries: int = 512  # a batch leaves early when it has this many
+    hedge_ticks: int = 4  # it also leaves when the commit index has been stuck for this long
     reads_by_lease: bool = False
     drift_percent: int = 1  # by how much the rates of two members' clocks may differ; for leases only
 
@@ -49,11 +50,11 @@ class RaftConfig:
             "uncommitted_size_bytes_max",
             "committed_entries_max",
             "reads_pending_max",
+            "spare_batch_entries",
+            "hedge_ticks",
         ):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be at least 1, not {getattr(self, name)}")
-        if self.commit_notice_ticks < 0:
-            raise ConfigError(f"commit_notice_ticks must not be negative, but is {self.commit_notice_ticks}")
         if not 0 <= self.drift_percent <= 50:
             raise ConfigError(f"drift_percent must be in 0..50, not {self.drift_percent}")
         # A follower may hear nothing for two intervals when one heartbeat is lost; three leave room.

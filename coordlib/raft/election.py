@@ -75,10 +75,7 @@ class ElectionState:
         self.deferred = {}
         self._heard_from = ""
 
-    def tick(self, now: int) -> dict[str, RequestVote]:
-        """Let the promised silence begin. Returns: the deferred requests, which can be answered now."""
-        if self.is_leader_heard:
-            self.is_leader_heard = False
-            self.silent_until = now + self._silence_ticks
-        deferred, self.deferred = self.deferred, {}
-        return deferred
+    def begin_silence(self, now: int) -> None:
+        """Start the silence that was promised since the last tick."""
+        self.is_leader_heard = False
+        self.silent_until = now + self._silence_ticks

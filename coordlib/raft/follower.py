@@ -127,7 +127,9 @@ class FollowerState:
         if message.commit > log.last_index:
             self._counters["acknowledged_entries_lost"] += 1
         if message.wants_answer:
-            self._after_write.append((leader, HeartbeatReply(message.term, message.round)))
+            self._after_write.append(
+                (leader, HeartbeatReply(message.term, message.round, self.wants_commits))
+            )
 
     def handle_install_snapshot(self, leader: str, message: InstallSnapshot) -> None:
         """The snapshot's file is complete and durable here; make the log go on after it."""

@@ -111,7 +111,8 @@ class Heartbeat(NamedTuple):
 
 class HeartbeatReply(NamedTuple):
     term: int
-    round: int
+    round: int  # 0 if it answers no heartbeat, and only reports a change of `wants_commits`
+    wants_commits: bool = False  # see `AppendReply`
 
 
 class InstallSnapshot(NamedTuple):

@@ -74,7 +74,6 @@ class Progress:
         self.commit_sent = 0
         self.wants_commits = False
         self.is_spare = False  # the others had committed the entry that it acknowledged last
-        self.batch_at = 0  # a spare follower gets its next entries then
         self.is_heartbeat_due = False
         self.is_notice_due = False  # of the commit index
         self.is_voter = False

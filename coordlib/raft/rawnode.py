@@ -164,13 +164,14 @@ class RawNode:
 
         Input first, then time: after a stall, waiting messages are heard before any timeout ends.
         """
-        self.now = now = max(now, self.now)
+        if now < self.now:
+            now = self.now
+        self.now = now
         election = self._election
-        for sender, request in election.tick(now).items():
-            if request.term >= self.term and self._is_silent_towards(sender):
-                self._refuse_vote(sender, request)
-            else:
-                self._answer_vote(sender, request)
+        if election.is_leader_heard:
+            election.begin_silence(now)
+        if election.deferred:
+            self._answer_deferred_votes()
         if election.is_timer_due:
             election.start_timer(now)
         leader = self._as_leader
@@ -183,16 +184,22 @@ class RawNode:
             self.counters["quorum_lost"] += 1
             self._become_follower(self.term, "")
             election.start_timer(now)
-        elif self._is_disk_stuck(now):
+        elif self._outstanding and self._is_disk_stuck(now):
             # A leader that cannot write commits nothing, yet its heartbeats keep others from trying.
             self.counters["disk_stuck"] += 1
             self._become_follower(self.term, "")
         else:
             leader.tick(now)
 
+    def _answer_deferred_votes(self) -> None:
+        deferred, self._election.deferred = self._election.deferred, {}
+        for sender, request in deferred.items():
+            if request.term >= self.term and self._is_silent_towards(sender):
+                self._refuse_vote(sender, request)
+            else:
+                self._answer_vote(sender, request)
+
     def _is_disk_stuck(self, now: int) -> bool:
-        if not self._outstanding:
-            return False
         ready = self._outstanding[0]
         return ready.must_persist and now - ready._made_at >= self.config.election_ticks_max
 
@@ -331,11 +338,14 @@ class RawNode:
 
     @property
     def wants_commits(self) -> bool:
-        """As a follower, ask the leader to tell at once what is committed. Otherwise it may wait for the next entries."""
+        """As a follower, ask the leader to tell at once what is committed. Otherwise the next entries or heartbeat do."""
         return self._as_follower.wants_commits
 
     @wants_commits.setter
     def wants_commits(self, is_wanted: bool) -> None:
+        if is_wanted and not self._as_follower.wants_commits and self.leader not in ("", self.node_id):
+            # The leader may be holding back entries and commits that this follower now needs.
+            self._after_write.append((self.leader, HeartbeatReply(self.term, 0, wants_commits=True)))
         self._as_follower.wants_commits = is_wanted
 
     # -- output

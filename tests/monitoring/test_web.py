@@ -123,7 +123,9 @@ def test_the_leader_counts_commits_and_aborts_that_are_not_in_the_log(
     with pytest.raises(KeyError), cluster.transaction():
         cluster.map("rates")["eur"]
     driver: Any = cluster._node.driver
-    driver.ask(lambda: setattr(driver._kernel.session, "_next_keep_alive", 0), 5)  # saves the wait for it
+    session = driver._kernel.session
+    driver.ask(lambda: setattr(session, "_next_keep_alive", 0), 5)  # saves the wait for it
+    driver.ask(lambda: session.timer.set(0), 5)
     names = ("transactions_committed_total", "transactions_aborted_total")
     until(lambda: [site.metrics()[name] for name in names] == [2, 1])
 

@@ -31,6 +31,7 @@ from coordlib.machine.table import BytesTable
 from coordlib.machine.transactions import Transactions
 from coordlib.node.client.local_queries import POLL_MS_MIN, LocalClient
 from coordlib.node.common.effects import Effects
+from coordlib.node.common.timers import NEVER, Timer
 from coordlib.ops.request import Interruption, OpGen, Request, start
 from coordlib.wire.messages import RequestKind
 
@@ -42,8 +43,6 @@ AGAIN_MS: Final = 100
 
 WARNING_MS: Final = 60_000
 """Each kind of warning is logged at most once in this time."""
-
-_NEVER: Final = 1 << 62
 
 
 class CopiedMaps(Maps):
@@ -72,13 +71,13 @@ class Copies:
 
     Attributes:
         maps: The copy. Its `context.index` is the revision that it shows.
-        next_ms: When `tick` must be called at the latest.
+        timer: For `tick`.
     """
 
     def __init__(self, out: Effects, local: LocalClient, pending_max: int) -> None:
         self.maps = CopiedMaps()
         self._machine = self.maps.machine
-        self.next_ms = _NEVER
+        self.timer = Timer()
         self._out = out
         self._local = local
         self._pending_max = pending_max
@@ -122,7 +121,7 @@ class Copies:
             self.maps.wanted.add(name)
             self._missing.append(name)
         self._waiting.append((name, request))
-        self.next_ms = min(self.next_ms, request.deadline_ms)
+        self.timer.no_later_than(request.deadline_ms)
         self._go_on()
         if request.sequence > self.maps.context.index and self._idle is not None:
             # The log may have reached this revision without a change of our maps. Ask for that, and do not wait for news.
@@ -167,7 +166,7 @@ class Copies:
 
     def tick(self, now: int) -> None:
         self.settle(now)
-        self.next_ms = min([request.deadline_ms for _, request in self._waiting], default=_NEVER)
+        self.timer.set(min([request.deadline_ms for _, request in self._waiting], default=NEVER))
         self._go_on()
 
     def _go_on(self) -> None:
@@ -183,7 +182,7 @@ class Copies:
         return Request(RequestKind.LOCAL_QUERY, body, self._now + POLL_MS_MIN, sequence=revision)
 
     def _try_again(self, error: CoordError) -> None:
-        self.next_ms = min(self.next_ms, self._now + AGAIN_MS)
+        self.timer.no_later_than(self._now + AGAIN_MS)
         if isinstance(error, NoQuorum | Overloaded):
             self._warn("copy.stalled", f"sequential maps show old values until a member answers: {error}")
 

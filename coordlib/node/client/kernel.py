@@ -22,6 +22,7 @@ from coordlib.node.client.session import RESEND_MS, SessionClient
 from coordlib.node.common.calls import Calls
 from coordlib.node.common.effects import Effects, Source
 from coordlib.node.common.lineage import replaces
+from coordlib.node.common.timers import NEVER, Timer, TimerScheduler
 from coordlib.node.gossip.client import ClientGossip
 from coordlib.ops.request import Request, SessionState
 from coordlib.sharding import mismatch, place_of
@@ -53,8 +54,6 @@ DETOUR_MS: Final = 10_000
 
 STATUS_CALLS_MAX: Final = 1000
 """A question for a status is forgotten after so many newer ones."""
-
-_NEVER: Final = 1 << 62
 
 
 class ClientKernel:
@@ -104,8 +103,8 @@ class ClientKernel:
         self.log_lines: list[LogLine] = []
         self._wants_session = wants_session
         self._process = process
-        self._silent_at = _NEVER  # when the member that has the requests counts as silent
-        self._detour_until = _NEVER
+        self._silence_timer = Timer()  # fires if the member that has the requests does not answer
+        self._detour_timer, self._close_timer = Timer(), Timer()
         self._up: dict[str, None] = {}  # connected members, oldest connection first
         self._leader = ""
         self._leader_with_room = ""  # the leader, if it has said that it has few clients
@@ -118,11 +117,24 @@ class ClientKernel:
         self._is_closing = False
         self._closing_since = now
         self._close_request: Request | None = None
-        self._close_deadline = _NEVER
+        self._close_deadline = NEVER
         self._now = now
         self.counters: dict[str, int] = {"leader_changes": 0}
         self.cluster_uuid = self._used_cluster = used_cluster
         self._cluster_of: dict[str, bytes] = {}  # by member
+        self.timers = TimerScheduler()
+        self.timers.add(
+            {
+                self.session.timer: self.session.tick,
+                self._silence_timer: self._begin_detour,
+                self._detour_timer: self._end_detour,
+                self.calls.timer: self.calls.tick,
+                self.local.timer: self.local.tick,
+                self.gossip.timer: self.gossip.on_timer,
+                self.copies.timer: self.copies.tick,
+                self._close_timer: lambda now: None,  # the driver then asks `has_left`
+            }
+        )
 
     @property
     def maps(self) -> CopiedMaps:
@@ -153,7 +165,7 @@ class ClientKernel:
 
     def _route(self, name: str, now: int) -> None:
         """Send all unanswered requests to this member, and the next ones."""
-        self._silent_at = _NEVER
+        self._silence_timer.set(NEVER)
         self.session.leader_changed(name, now)
 
     def _next_member(self) -> str:
@@ -201,7 +213,7 @@ class ClientKernel:
                 continue  # it was asked before its LeaderInfo, which comes first
             if isinstance(message, Replies):
                 if name == self.session.leader:
-                    self._silent_at = _NEVER
+                    self._silence_timer.set(NEVER)
                 hint = self.session.receive(message.replies, now)
                 self._is_leaderless = hint == ""
                 if hint is not None and name in self._up:
@@ -362,6 +374,7 @@ class ClientKernel:
             self._is_closing = True
             self._closing_since = now
             self._close_deadline = deadline_ms
+            self._close_timer.set(deadline_ms)
             self._close_request = self.session.close(now, deadline_ms)
 
     def has_left(self, now: int) -> bool:
@@ -395,37 +408,26 @@ class ClientKernel:
 
     @property
     def deadline(self) -> int:
-        return min(
-            self.session.deadline,
-            self._close_deadline,
-            self._silent_at,
-            self._detour_until,
-            self.calls.next_ms,
-            self.local.next_ms,
-            self.gossip.deadline,
-            self.copies.next_ms,
-        )
+        return self.timers.deadline
 
-    def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None:
+    def tick(self, now: int) -> None:
         self._now = now
-        self.session.tick(now)
-        if now >= self._silent_at:
-            self._silent_at = _NEVER
-            if len(self._up) > 1 and self.session.leader in self._up:
-                self._detour_until = now + DETOUR_MS
-                self._route(self._next_member(), now)
-        if now >= self._detour_until:
-            self._detour_until = _NEVER
-            if self._leader in self._up and self._leader != self.session.leader:
-                self._route(self._leader, now)
-        if now >= self.calls.next_ms:
-            self.calls.tick(now)
-        if now >= self.local.next_ms:
-            self.local.tick(now)
-        if now >= self.gossip.deadline:
-            self.gossip.tick(now)
-        if now >= self.copies.next_ms:
-            self.copies.tick(now)
+        if self.gossip.replica.has_news:  # written by another thread
+            self.gossip.reschedule()
+        if now >= self.timers.deadline:
+            self.timers.run(now)
+
+    def was_late(self, late_ms: int, now: int) -> None:
+        """Do nothing, because only members report their delays."""
+
+    def _begin_detour(self, now: int) -> None:
+        if len(self._up) > 1 and self.session.leader in self._up:
+            self._detour_timer.set(now + DETOUR_MS)
+            self._route(self._next_member(), now)
+
+    def _end_detour(self, now: int) -> None:
+        if self._leader in self._up and self._leader != self.session.leader:
+            self._route(self._leader, now)
 
     def collect(self, now: int) -> Effects | None:
         self._now = now
@@ -435,10 +437,11 @@ class ClientKernel:
             requests = session.flush(now, is_leaderless=is_leaderless)
             if requests:
                 self.out.send(session.leader, Requests(tuple(requests)))
-                if self._silent_at == _NEVER and any(one.kind != RequestKind.WAIT for one in requests):
-                    self._silent_at = now + RESEND_MS
+                if self._silence_timer.at == NEVER and any(one.kind != RequestKind.WAIT for one in requests):
+                    self._silence_timer.set(now + RESEND_MS)
         out = self.out
-        self.copies.settle(now)
+        if self.copies.maps.wanted:
+            self.copies.settle(now)
         if session.marks:
             session.caught_up(self.copies.maps.context.index)
         if self.local.outgoing and self.local.member is not None:

@@ -12,6 +12,7 @@ from coordlib.config import Tuning
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
 from coordlib.node.common.effects import Effects
+from coordlib.node.common.timers import NEVER, Timer
 from coordlib.ops.request import Interruption, Request
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
@@ -22,8 +23,6 @@ SILENCE_MS: Final = 3 * WAIT_MS
 
 POLL_MS_MIN: Final = 2 * SILENCE_MS
 """A long poll needs so much time to leave a silent member, and to get the answer of the next one."""
-
-_NEVER: Final = 1 << 62
 
 
 class _Asked:
@@ -52,12 +51,12 @@ class LocalClient:
         member: That is asked now; None: none can be reached.
         outgoing: Queries for this member. The sender removes them.
         pending_count: Requests that wait.
-        next_ms: When `tick` must be called at the latest.
+        timer: For `tick`.
     """
 
     def __init__(self, out: Effects, tuning: Tuning, choice: int = 0) -> None:
         self.outgoing: list[LocalQuery] = []
-        self.next_ms = _NEVER
+        self.timer = Timer()
         self._out = out
         self._pending_max = tuning.requests_pending_max
         self.pending_count = 0
@@ -93,7 +92,7 @@ class LocalClient:
             self.outgoing.append(asked.query)
         asked.requests[request] = None
         self.pending_count += 1
-        self.next_ms = min(self.next_ms, request.deadline_ms, asked.late_ms)
+        self.timer.no_later_than(min(request.deadline_ms, asked.late_ms))
 
     def receive(self, member: str, reply: LocalReply, now: int) -> None:
         asked = self._asked.get(reply.number)
@@ -158,19 +157,19 @@ class LocalClient:
     def tick(self, now: int) -> None:
         """End requests at their deadlines, and leave a member that is silent."""
         is_silent = False
-        self.next_ms = _NEVER
+        self.timer.set(NEVER)
         for asked in list(self._asked.values()):
             for request in list(asked.requests):
                 if now >= request.deadline_ms:
                     text = "no member could answer in time; nothing was changed. Look at `coordlib status`"
                     self._end(asked, request, None, NoQuorum(text))
                 else:
-                    self.next_ms = min(self.next_ms, request.deadline_ms)
+                    self.timer.no_later_than(request.deadline_ms)
             is_silent = is_silent or (bool(asked.requests) and now >= asked.late_ms)
         if is_silent and not self._leave(now):
             self.ask_again(now)
         for asked in self._asked.values():
-            self.next_ms = min(self.next_ms, asked.late_ms)
+            self.timer.no_later_than(asked.late_ms)
 
     def fail_all(self, error: CoordError) -> None:
         for asked in list(self._asked.values()):

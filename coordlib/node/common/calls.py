@@ -34,6 +34,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.node.common.effects import Effects, InboundCall, Source
+from coordlib.node.common.timers import NEVER, Timer
 from coordlib.ops.request import Request
 from coordlib.quotas import too_large
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
@@ -47,7 +48,6 @@ SERVING_EVERY_MS: Final = 5000
 """How often Serving is sent again. One may be lost."""
 
 _STALE_MAX: Final = 64
-_NEVER: Final = 1 << 62
 
 
 CallHandler: TypeAlias = Callable[[InboundCall], None]
@@ -98,11 +98,7 @@ def check_answer(status: int, body: bytes) -> None:
 
 
 class _Numbered:
-    """
-    What both ends share: calls have numbers and deadlines. Only for the node thread.
-
-    It costs nothing while there are no calls: a round of the node only compares `next_ms` with the time.
-    """
+    """What both ends share: calls have numbers and deadlines. Only for the node thread."""
 
     def __init__(
         self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
@@ -111,7 +107,7 @@ class _Numbered:
         self._out = out
         self._random_bytes = random_bytes
         self._pending_max = pending_max  # for each table
-        self.next_ms = _NEVER  # call `tick` then
+        self.timer = Timer()  # for `tick`
         self._last_id = 0  # 0: none given yet
         self._tables: dict[str, Collection[int]] = {}  # of open calls, with their keys from `_number`
         self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), also of ended calls
@@ -145,14 +141,14 @@ class _Numbered:
             deadlines[:] = [entry for entry in deadlines if any(entry[1] in table for table in tables)]
             heapq.heapify(deadlines)
         heapq.heappush(deadlines, (deadline_ms, self._last_id))
-        self.next_ms = min(self.next_ms, deadline_ms)
+        self.timer.no_later_than(deadline_ms)
         return self._last_id
 
     def _take_overdue(self, now: int) -> list[int]:
         deadlines, overdue = self._deadlines, []
         while deadlines and deadlines[0][0] <= now:
             overdue.append(heapq.heappop(deadlines)[1])
-        self.next_ms = deadlines[0][0] if deadlines else _NEVER
+        self.timer.set(deadlines[0][0] if deadlines else NEVER)
         return overdue
 
 
@@ -270,7 +266,7 @@ class Calls(_Numbered):
         super().__init__(node, out, random_bytes, pending_max)
         self.session = 0  # of this application, or 0
         self.is_serving = False
-        self._next_serving = _NEVER
+        self._next_serving = NEVER
         self._pending: dict[int, _Pending] = {}
         self._inbound: dict[int, InboundCall] = {}
         self._tables.update(pending=self._pending, inbound=self._inbound)
@@ -430,11 +426,11 @@ class Calls(_Numbered):
         if now >= self._next_serving:
             self._send_serving(self.session)
             self._plan_serving(now)
-        self.next_ms = min(self.next_ms, self._next_serving)
+        self.timer.no_later_than(self._next_serving)
 
     def _plan_serving(self, now: int) -> None:
-        self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else _NEVER
-        self.next_ms = min(self.next_ms, self._next_serving)
+        self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else NEVER
+        self.timer.no_later_than(self._next_serving)
 
     def _send_serving(self, session: int) -> None:
         for name in self._node.reachable_members():
@@ -451,7 +447,8 @@ class Calls(_Numbered):
             self._lost(one.call, f"the node stopped before the answer came ({error})")
         self._deadlines.clear()
         self.is_serving = False
-        self._next_serving = self.next_ms = _NEVER
+        self._next_serving = NEVER
+        self.timer.set(NEVER)
 
     def _unreachable(self, call: Request, why: str) -> None:
         self.counters["calls_unreachable"] += 1

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from coordlib.node.common.effects import LogEvent
+from coordlib.node.common.timers import TimerScheduler
 from coordlib.wire.channel import Channel
 from coordlib.wire.quarantine import LogLimiter
 
@@ -49,6 +50,8 @@ class Connection(Generic[Address]):
 
 class PeerListener(Protocol):
     """A kernel, as the links see it."""
+
+    timers: TimerScheduler
 
     def peer_up(self, name: str, incarnation: int, now: int) -> None: ...
     def peer_down(self, name: str) -> None: ...

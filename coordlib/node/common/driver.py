@@ -1,8 +1,9 @@
 """
 The node thread: the only place that touches sockets, files and clocks. Members and clients run the same loop.
 
-One loop, one poll. It gives all input that is there to the kernel, and then carries out the effects. Meanwhile the next batch
-gathers in the queues. `member.driver` and `client.driver` have the rest.
+The loop sleeps in one poll until there is input or a timer is due. In each *turn* it gives all waiting input to the kernel,
+fires the timers, and carries out the effects. In the meantime, the next batch gathers in the queues. `member.driver` and
+`client.driver` have the parts that differ.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from coordlib.eventual.replica import Replica
 from coordlib.node.common.connection import PeerListener
 from coordlib.node.common.effects import Effects, LogEvent
 from coordlib.node.common.links import Links
+from coordlib.node.common.timers import Timer
 from coordlib.ops.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import monotonic_ms
@@ -148,7 +150,9 @@ class Kernel(PeerListener, Protocol):
     @property
     def deadline(self) -> int: ...
 
-    def tick(self, now: int, wall_ms: int, late_ms: int = 0) -> None: ...
+    def tick(self, now: int) -> None: ...
+
+    def was_late(self, late_ms: int, now: int) -> None: ...
 
     def begin_close(self, now: int, deadline_ms: int) -> None: ...
 
@@ -175,7 +179,6 @@ class BaseDriver(Generic[K]):
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _reconnect_ms_max: int
     _ping_ms = 1000  # the transport probes its connections so often
-    _poll_ms_max = 1000
     _busy: str  # why the node thread may be late
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
@@ -204,6 +207,7 @@ class BaseDriver(Generic[K]):
         self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
         self._late_warned_ms = 0
         self._quorum_warning_ms = 0  # when to warn, if there is no leader until then
+        self._quorum_timer = Timer(0)
         # Opened by the node thread.
         self._transport: FrameTransport | None = None
         self._links: Links | None = None
@@ -413,46 +417,49 @@ class BaseDriver(Generic[K]):
         transport.wake()  # other threads may have left input while there was no transport to wake
         now = monotonic_ms()
         self._quorum_warning_ms = now + NO_QUORUM_MS
-        is_leaving = False
-        while True:
-            deadline = min(kernel.deadline, links.deadline)
-            timeout_ms = max(0, min(deadline - now, self._poll_ms_max))
-            events = transport.poll(timeout_ms / 1000)
-            before, now = now, monotonic_ms()
-            late_ms = now - before - timeout_ms
-            if late_ms > STALL_MS:
-                # This process did not run for a while, nor did the threads that fill the queues. Take the messages of
-                # that time before any timer fires: otherwise a leader seems silent whose heartbeats are waiting.
-                events += transport.poll(DRAIN_MS_MAX / 1000)
-                self._was_late(late_ms, now)
-            now = self._turn(kernel, links, events, now, late_ms)
-            if not self._started.is_set() and kernel.has_usable_leader:
+        kernel.timers.add({self._quorum_timer: partial(self._check_quorum, kernel)})
+        while self._stop_deadline_ms is None and not self._started.is_set():
+            now = self._wait_and_turn(transport, kernel, links, now)
+            if kernel.has_usable_leader:
                 self._started.set()
-            self._look_for_leader(kernel, now)
-            if self._stop_deadline_ms is not None:
-                if not is_leaving:
-                    is_leaving = True
-                    kernel.begin_close(now, self._stop_deadline_ms)
-                    self._carry_out(kernel, now)
-                if kernel.has_left(now):
-                    self._carry_out(kernel, now)
-                    return
+        while self._stop_deadline_ms is None:
+            now = self._wait_and_turn(transport, kernel, links, now)
+        # One more turn takes the input that callers submitted before they asked for the stop.
+        transport.wake()
+        now = self._wait_and_turn(transport, kernel, links, now)
+        kernel.begin_close(now, self._stop_deadline_ms)
+        self._carry_out(kernel, now)
+        while not kernel.has_left(now):
+            now = self._wait_and_turn(transport, kernel, links, now)
+        self._carry_out(kernel, now)
+
+    def _wait_and_turn(self, transport: FrameTransport, kernel: K, links: Links, before: int) -> int:
+        """Sleep until there is input or a timer is due, and run one turn. `before` is the result of the last call."""
+        timeout_ms = kernel.deadline - before
+        if timeout_ms < 0:
+            timeout_ms = 0
+        events = transport.poll(timeout_ms / 1000)
+        now = monotonic_ms()
+        late_ms = now - before - timeout_ms
+        if late_ms > STALL_MS:
+            # This process did not run for a while, nor did the threads that fill the queues. Take the messages of
+            # that time before any timer fires, or a leader whose heartbeats are waiting would seem silent.
+            events += transport.poll(DRAIN_MS_MAX / 1000)
+            self._was_late(late_ms, now)
+        return self._turn(kernel, links, events, now, late_ms)
 
     def _turn(self, kernel: K, links: Links, events: Sequence[TransportEvent], now: int, late_ms: int) -> int:
-        """
-        One turn of the loop, from input to effects. Simulated processes run it too.
-
-        Returns the time as it was last read.
-        """
+        """Run one turn: input, then timers, then effects. Return the time of the timers. The simulator calls this, too."""
         if events:
             links.receive(events, now)
         self._take_input(kernel, now)
         if len(events) < POLLED_MAX:
-            date_ms = self.wall_clock()  # first: a pause in between must not make the wall clock seem ahead
-            now = self.clock()  # again: a lease may answer only reads that came before the clock was read
-            kernel.tick(now, date_ms, late_ms)
-            if now >= links.deadline:
-                links.tick(now)
+            now = (
+                self.clock()
+            )  # again, because a lease may only answer reads that arrived before the clock was read
+            if late_ms > 0:
+                kernel.was_late(late_ms, now)
+            kernel.tick(now)
         while self._questions:  # before the effects, since a question may cause some
             self._questions.popleft()()
         self._carry_out(kernel, now)
@@ -461,8 +468,9 @@ class BaseDriver(Generic[K]):
             links.faults.events.clear()
         return now
 
-    def _look_for_leader(self, kernel: K, now: int) -> None:
-        """Warn if no call can be answered: a moment after that began, and then every minute."""
+    def _check_quorum(self, kernel: K, now: int) -> None:
+        """Warn if there is no leader to answer calls: after a few seconds, and then every minute."""
+        self._quorum_timer.set(now + NO_QUORUM_MS // 3)
         if kernel.has_usable_leader or self._stop_deadline_ms is not None:
             self._quorum_warning_ms = now + NO_QUORUM_MS
         elif now >= self._quorum_warning_ms:
@@ -472,7 +480,7 @@ class BaseDriver(Generic[K]):
 
     def _was_late(self, late_ms: int, now: int) -> None:
         self.late_ms_max = max(self.late_ms_max, late_ms)
-        self._quorum_warning_ms = now + NO_QUORUM_MS  # who did not run has not looked for a leader
+        self._quorum_warning_ms = now + NO_QUORUM_MS  # the time of the pause does not count
         if now - self._late_warned_ms > WARN_EVERY_MS and self._started.is_set():
             self._late_warned_ms = now
             log.warning(

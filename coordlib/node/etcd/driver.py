@@ -54,7 +54,8 @@ class EtcdDriver(ServerDriver):
             keys=self._keys,
             replica=self.replica,
             random_bytes=os.urandom,
-            watch_process=self._processes.watch,
+            watch_process=self._watch_process,
+            wall_offset_ms=self._wall_offset_ms,
             now=self.clock(),
         )
         self._serve(kernel, kernel.run_id)

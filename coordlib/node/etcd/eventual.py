@@ -82,6 +82,7 @@ class StoredMaps:
             else:
                 replica.merge(content, _ETCD, is_everything=starts_anew)
                 replica.has_news = True
+                self._gossip.reschedule()
 
         if label != self._label or starts_anew:
             if not (yield from self.archive.read_gen(take)):
@@ -91,6 +92,7 @@ class StoredMaps:
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
             if not self.is_loaded:
                 self._gossip.horizon.inherit(checkpoints)
+            self._gossip.reschedule()
         self._label, self.is_loaded = label, True
         return True
 

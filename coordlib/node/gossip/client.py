@@ -11,7 +11,8 @@ from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica, Usage
 from coordlib.node.common.calls import CallNode
 from coordlib.node.common.effects import Effects, Source
-from coordlib.node.gossip.exchange import BEGINNING, NEVER, Gossip, GossipPeer
+from coordlib.node.common.timers import NEVER
+from coordlib.node.gossip.exchange import BEGINNING, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.ops.request import Request
 from coordlib.wire.messages import GossipQuery, GossipReply
@@ -187,6 +188,7 @@ class ClientGossip(Gossip):
             request.reply = b""  # an earlier caller has already waited in vain, so reads do not wait again
             self._out.completed.append(request)
             return
+        self.reschedule()
         self._flushes.append(request)
         heapq.heappush(self._flush_deadlines, request.deadline_ms)
         self._flush_target = max(self._flush_target, request.sequence)

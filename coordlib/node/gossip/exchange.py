@@ -13,11 +13,12 @@ from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica, Usage, with_all_strategies
 from coordlib.node.common.calls import CallNode
 from coordlib.node.common.effects import Effects, Source
+from coordlib.node.common.timers import NEVER, Timer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import GossipQuery, GossipReply
 
-__all__ = ["BEGINNING", "NEVER", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
+__all__ = ["BEGINNING", "REPLY_SIZE_BYTES", "ROUND_MS", "Gossip", "GossipPeer"]
 
 ROUND_MS: Final = 1000
 """How long a query waits for changes before it gets an empty reply."""
@@ -33,7 +34,6 @@ REPLY_SIZE_BYTES: Final = 128 * 1024
 ANSWERS_MAX: Final = 100
 """The number of queries answered in one tick, so that the node also gets to its other input."""
 
-NEVER: Final = 1 << 62
 BEGINNING: Final = Place(0, 0)
 
 
@@ -87,6 +87,7 @@ class Gossip(ABC):
     """
 
     def __init__(self, node: CallNode, out: Effects, replica: Replica, horizon: Horizon) -> None:
+        self.timer = Timer(0)  # for `on_timer`
         self.replica = replica
         self.horizon = horizon
         names = ("changes_received", "changes_malformed", "changes_sent", "replies_refused", "new_starts")
@@ -142,12 +143,14 @@ class Gossip(ABC):
 
     def link_up(self, name: str, now: int) -> None:
         """Start or resume polling after a member has connected and trusts this node."""
+        self.reschedule()
         if name in self._peers:
             self._peers[name].asked = 0  # the query or its reply may have been lost
         self._ask_members(now)
 
     def link_down(self, source: Source) -> None:
         """Abandon a resync from a peer that is unreachable. Any other member will do."""
+        self.reschedule()
         if self._is_resyncing_from(source):
             self._resync = None
 
@@ -174,6 +177,7 @@ class Gossip(ABC):
 
     def receive(self, source: Source, message: GossipQuery | GossipReply, now: int) -> None:
         """Handle a message from a member or client that belongs to this cluster."""
+        self.reschedule()
         if isinstance(message, GossipQuery):
             self._receive_query(source, message, now)
         elif (peer := self._peers.get(source)) and peer.asked and message.number == peer.asked:
@@ -310,6 +314,15 @@ class Gossip(ABC):
         self._out.send_to(source, reply)
 
     # -- time ----------------------------------------------------------------------------------------------
+
+    def reschedule(self) -> None:
+        """Have `deadline` computed again. It depends on most of the state, so every kind of input calls this."""
+        self.timer.set(0)
+
+    def on_timer(self, now: int) -> None:
+        if now >= self.deadline:
+            self.tick(now)
+        self.timer.set(self.deadline)
 
     @property
     def deadline(self) -> int:

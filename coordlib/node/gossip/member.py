@@ -84,6 +84,7 @@ class MemberGossip(Gossip):
         if not self._is_sealed:
             self._acknowledged.clear()  # the others must acknowledge again, because they may have crashed since
         self._is_sealed = True
+        self.reschedule()
         self._mark_all_due()
 
     # -- polling -------------------------------------------------------------------------------------------
@@ -171,12 +172,14 @@ class MemberGossip(Gossip):
 
     def saved(self, batch: SaveStates, is_durable: bool, now: int) -> None:
         """Record that a batch was written to the disk, or that the write failed."""
+        self.reschedule()
         self._saving.finish(batch, is_durable, now)
         if is_durable:
             self._complete_flushes()
 
     def saved_in_etcd(self, up_to: int) -> None:
         """Record that etcd has the changes of this member, which has no disk, up to this number."""
+        self.reschedule()
         self._is_saved_in_etcd, self._saving.up_to = True, up_to
         self.horizon.release_checkpoints()
         self._complete_flushes()

@@ -9,7 +9,7 @@ from coordlib import cbor
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica
 from coordlib.node.common.effects import SaveStates
-from coordlib.node.gossip.exchange import NEVER
+from coordlib.node.common.timers import NEVER
 from coordlib.node.gossip.horizon import Horizon
 
 __all__ = ["SAVE_MS", "SaveProgress", "SavedMaps"]

@@ -15,7 +15,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import takewhile
-from typing import Final
 
 from coordlib.config import Tuning
 from coordlib.errors import Overloaded
@@ -23,12 +22,10 @@ from coordlib.machine import Machine, commands
 from coordlib.machine.commands import Keys, Topics
 from coordlib.machine.kind import BEGINNING, MachineProgress
 from coordlib.node.common.ordered_log import OrderedLog
+from coordlib.node.common.timers import NEVER, Timer
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
 __all__ = ["LocalService"]
-
-
-_NEVER: Final = 1 << 62
 
 
 class _Waiting:
@@ -52,12 +49,12 @@ class LocalService:
     Attributes:
         replies: By route. The sender removes them. One without a body says that this member cannot tell: it has not
             applied the index that the query names, knows no leader who could have news, or is repairing an event.
-        next_ms: When `tick` must be called at the latest.
+        timer: For `tick`.
     """
 
     def __init__(self, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
         self.replies: dict[bytes, list[LocalReply]] = {}
-        self.next_ms = _NEVER
+        self.timer = Timer()
         self._waits_max = tuning.local_waits_max
         self._log = log
         self._machine = machine
@@ -85,7 +82,7 @@ class LocalService:
             self._file(waiting)
             self._asked_until_ms = waiting.until_ms
             self._log.wants_commits = True
-            self.next_ms = min(self.next_ms, waiting.until_ms)
+            self.timer.no_later_than(waiting.until_ms)
         if (source, query.number) not in waiting.askers:
             self._askers_count += 1
             waiting.askers[source, query.number] = None
@@ -120,9 +117,10 @@ class LocalService:
 
     def settle(self, *, is_restored: bool = False) -> None:
         """Entries were applied, or a snapshot has replaced the state: answer the queries that need not wait any more."""
-        news, self._machine.news = self._machine.news, {} if self._waiting else None
         if not self._waiting:
+            self._machine.news = None
             return
+        news, self._machine.news = self._machine.news, {}
         if is_restored:
             concerned = list(self._waiting.values())
         else:
@@ -166,11 +164,11 @@ class LocalService:
             self._end(waiting, self._machine.query(body, None, self._quiet(waiting)) if can_tell else b"")
         oldest = next(iter(self._waiting.values()), None)
         if oldest is not None:
-            self.next_ms = oldest.until_ms
+            self.timer.set(oldest.until_ms)
         elif now < self._asked_until_ms:
-            self.next_ms = self._asked_until_ms
+            self.timer.set(self._asked_until_ms)
         else:
-            self.next_ms = _NEVER
+            self.timer.set(NEVER)
             self._log.wants_commits = False
 
     def _end(self, waiting: _Waiting, reply: bytes) -> None:

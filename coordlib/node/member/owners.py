@@ -13,13 +13,12 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from coordlib.machine import Machine
+from coordlib.node.common.timers import NEVER, Timer
 
 __all__ = ["SessionOwners"]
 
 REPORT_AGAIN_MS: Final = 100
 """A report may be lost, or reach a leader that cannot act on it."""
-
-_NEVER: Final = 1 << 62
 
 
 class SessionOwners:
@@ -30,11 +29,11 @@ class SessionOwners:
         watch_process: Whether this process runs on this host now. If so, its end is passed to `process_ended`.
 
     Attributes:
-        next_ms: When `take_due` must be called at the latest.
+        timer: For `take_due`.
     """
 
     def __init__(self, watch_process: Callable[[str], bool]) -> None:
-        self.next_ms = _NEVER
+        self.timer = Timer()
         self._watch_process = watch_process
         self._sessions: dict[str, list[int]] = {}  # by process
         self._orphans: list[int] = []  # their processes have ended
@@ -47,12 +46,12 @@ class SessionOwners:
 
     def process_ended(self, process: str, now: int) -> None:
         self._orphans += self._sessions.pop(process, ())
-        self.next_ms = now
+        self.timer.set(now)
 
     def take_due(self, machine: Machine, now: int) -> tuple[int, ...]:
         """The sessions to report to the leader now. Each is returned again until its end is applied here."""
         self._orphans = _live(self._orphans, machine)
-        self.next_ms = now + REPORT_AGAIN_MS if self._orphans else _NEVER
+        self.timer.set(now + REPORT_AGAIN_MS if self._orphans else NEVER)
         return tuple(self._orphans)
 
 

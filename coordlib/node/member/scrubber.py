@@ -19,6 +19,7 @@ from coordlib.errors import EventDamaged, StorageCorrupt
 from coordlib.machine.kind import EventUnavailable
 from coordlib.machine.streams import Streams
 from coordlib.node.common.effects import Effects
+from coordlib.node.common.timers import Timer
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.base import EventStorage
 from coordlib.wire.messages import EventsQuery, EventsReply
@@ -59,6 +60,7 @@ class Scrubber:
     """
 
     def __init__(self, events: EventStorage, out: Effects, peers: Callable[[], list[str]]) -> None:
+        self.timer = Timer(0)  # for `tick`
         self._events = events
         self._out = out
         self._peers = peers
@@ -84,16 +86,16 @@ class Scrubber:
             file = error.details.get("file")
             if file is None:
                 raise
+            self.schedule()
             if file not in self._retry_ms:
                 raise EventUnavailable from error
             raise EventDamaged(f"{self._events.damage[file]}. {_REMEDY}") from error
 
     # -- time
 
-    @property
-    def deadline(self) -> int:
-        """When `tick` must be called at the latest."""
-        return min(self._check_ms, self._repair_ms) if self._events.damage else self._check_ms
+    def schedule(self) -> None:
+        """Set the timer. Call this regularly, because other readers of the files may have found damage."""
+        self.timer.set(min(self._check_ms, self._repair_ms) if self._events.damage else self._check_ms)
 
     def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
         """Check some events, and go on with a repair."""
@@ -106,6 +108,7 @@ class Scrubber:
                 self._go_on(repair, now)
                 # The others may have dropped the event. Then this member needs a snapshot without it.
                 group.release_events(repair.wanted + 1)
+        self.schedule()
 
     # -- checking
 
@@ -136,6 +139,7 @@ class Scrubber:
         self._retry_ms.clear()
         if self._repair is None:
             self._repair_ms = 0
+        self.schedule()
 
     def _begin_repair(self, now: int) -> _Repair | None:
         due_ms, file = min((self._retry_ms.get(file, 0), file) for file in self._events.damage)
@@ -195,6 +199,7 @@ class Scrubber:
             self._out.send(name, EventsReply(message.position, tuple(events)))
         elif repair is not None and (repair.wanted, repair.asked[-1:]) == (message.position, [name]):
             self._go_on(repair, now, message.events)
+        self.schedule()
 
     # -- for people
 

@@ -29,9 +29,10 @@ from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import BaseDriver
 from coordlib.node.common.effects import Effects, LogEvent, SaveStates
 from coordlib.node.common.links import Links
+from coordlib.node.common.timers import Timer
 from coordlib.node.gossip.saving import SavedMaps
 from coordlib.node.member.disk import DiskAgent
-from coordlib.node.member.driver import WATCH_MS, MemberDriver
+from coordlib.node.member.driver import MemberDriver
 from coordlib.node.member.kernel import MemberKernel
 from coordlib.ops.request import (
     FOREVER_MS,
@@ -432,8 +433,7 @@ class SimulatedProcess(BaseDriver[Any]):
             observer.turned(self, world.now)
         busy_until = self._busy_until = world.now + self.lag_ms
         self.lag_ms = 0
-        due, check = kernel.deadline, links.deadline
-        due = -(-((check if check < due else due) - self.offset) * 1000 // self.rate)  # as `_world_time`
+        due = self._world_time(kernel.deadline)
         self._set_due(due if due > busy_until else busy_until)
 
     def _failed(self, error: CoordError) -> None:
@@ -605,7 +605,8 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             saved_maps=self._load_maps(),
             random_bytes=chance.randbytes,
             random_ticks=self._draw_election_timeout,
-            watch_process=self._processes.watch,
+            watch_process=self._watch_process,
+            wall_offset_ms=self._wall_offset_ms,
             now=self.clock(),
             reads_by_lease=self.reads_by_lease,
             group=world.group,
@@ -627,7 +628,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         super()._begin(world, name)
         self.has_lost_power = False
         self._processes: Any = _ProcessWatcher(world, name)
-        self._next_watch_ms = 0
+        self._watch_timer = Timer()
         self._log_lines = deque()
 
     def _draw_election_timeout(self, low: int, high: int) -> int:
@@ -803,8 +804,6 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         for operation in list(self.operations):
             operation.abandon()
         self.operations.clear()
-        if self.host != self.name:
-            self.world.after(WATCH_MS, self.world.processes[self.host].wake)  # its next look at the latest
 
 
 def application_on(world: Network, host: str) -> ClientProcess:

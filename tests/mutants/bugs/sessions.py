@@ -132,7 +132,7 @@ MUTANTS = (
         unit_test("node/test_client.py", "test_a_client_goes_around_a_silent_leader_and_returns_later"),
         [
             Edit(
-                "coordlib.node.client.kernel:ClientKernel.tick",
+                "coordlib.node.client.kernel:ClientKernel._begin_detour",
                 "if len(self._up) > 1 and",
                 "if _mutant_hit(False) and",
             )

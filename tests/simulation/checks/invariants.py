@@ -488,7 +488,9 @@ class Invariants:
         """Check a process after a turn, also if it ended with a crash."""
         name = process.name
         life = self._lives.get(name)
+        _check_timer(process, process._kernel.gossip)
         if life is None:
+            _check_timer(process, process._kernel.session)
             self.lifetimes.turned(process)
             return
         window = now_ms // ROUNDS_WITHIN_MS
@@ -822,6 +824,15 @@ class Impostor(Invariants):
 
     def applied(self, process: Observed, entry: Entry, applied: Applied) -> None:
         raise Violation("impostor", f"{process.name} applies entry {entry.index} on a wrong disk")
+
+
+def _check_timer(process: Observed, part: Any) -> None:
+    """A part that computes its deadline from its state must not have changed that state without setting its timer."""
+    at = part.timer.at
+    if at > part.deadline and at > process.clock():
+        raise Violation(
+            "lost wake-up", f"{process.name}: {type(part).__name__} is due at {part.deadline}, not {at}"
+        )
 
 
 _PROMISES: Final[dict[type, Any]] = {

@@ -652,6 +652,7 @@ class Play(Claims):
             snapshot_log_size_bytes=0,
             entries_retained=int(options.get("retain", 0)),
         )
+        group._housekeeping_timer.set(0)
         while process.is_up and count() == before:
             process._turn_once()
         group.tuning = log.tuning = usual

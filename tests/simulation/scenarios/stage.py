@@ -298,6 +298,7 @@ class Stage(MessageList):
                 snapshot_entries=1 << 40,
                 entries_retained=0,
                 spare_batch_ms=0,
+                apply_batch=1,
                 chunk_size_bytes=chunk_size_bytes,
             ),
             is_sealed=is_sealed,

@@ -39,6 +39,7 @@ def make_kernel(count: int, **arguments: Any) -> MemberKernel:
         "random_bytes": lambda size: b"\1" * size,
         "random_ticks": lambda low, high: low,
         "watch_process": lambda process: False,
+        "wall_offset_ms": lambda: 0,
         "now": NOW,
     }
     return MemberKernel(**defaults | arguments)

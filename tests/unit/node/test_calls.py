@@ -80,7 +80,7 @@ class Node:
 
     def pass_time(self, ms: int) -> None:
         self.now += ms
-        if self.now >= self.calls.next_ms:
+        if self.now >= self.calls.timer.at:
             self.calls.tick(self.now)
 
 
@@ -228,7 +228,7 @@ def test_a_call_ends_at_its_deadline() -> None:
     assert call.reply is None
     assert bench.calls.counters["replies_unknown"] == 1
     assert bench.ended() == [call]
-    assert bench.calls.next_ms == NEVER
+    assert bench.calls.timer.at == NEVER
 
 
 def test_a_call_without_a_deadline_ends_some_time() -> None:
@@ -419,7 +419,7 @@ def test_serving_is_sent_to_every_member_and_repeated() -> None:
     """
     bench = Bench()
     assert bench.sent() == []
-    assert bench.calls.next_ms == NEVER
+    assert bench.calls.timer.at == NEVER
     bench.calls.link_up("n2")
     assert bench.sent() == []
     everybody = ["n2", "n3"]
@@ -511,7 +511,7 @@ def test_stopping_the_node_ends_every_call() -> None:
     bench.calls.fail_all(ClusterClosed("the node has closed"))
     assert bench.ended() == calls
     assert [type(call.error) for call in calls] == [CallLost, CallLost]
-    assert bench.calls.next_ms == NEVER
+    assert bench.calls.timer.at == NEVER
 
 
 def test_an_invalid_answer_is_refused() -> None:
@@ -697,7 +697,7 @@ def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:
         world.run(8000)
         for process in world.processes.values():
             calls = process.kernel.calls
-            assert calls.next_ms == NEVER
+            assert calls.timer.at == NEVER
             assert not any(calls.sizes.values())
 
 

@@ -13,6 +13,7 @@ from coordlib.machine.maps import Maps
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import Flag
 from coordlib.node.common.effects import Effects
+from coordlib.node.common.timers import Timer
 from coordlib.node.member.driver import MemberDriver
 from coordlib.ops.request import Request
 from coordlib.raft.messages import HardState
@@ -85,7 +86,7 @@ def test_reads_confirmed_as_the_leadership_is_lost_are_handed_back() -> None:
     settle()
     while not kernel.log.is_leader:
         now += 100
-        kernel.tick(now, 0)
+        kernel.tick(now)
         settle()
     kernel.client_attached(ROUTE, "c")
     settle()
@@ -106,7 +107,8 @@ def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.Lo
     driver.late_ms_max = driver._quorum_warning_ms = 0
     driver._late_warned_ms, driver._stop_deadline_ms = -1_000_000, None
     driver._was_late(8000, NOW)
-    driver._look_for_leader(Mock(has_usable_leader=False), NOW + 10)
+    driver._quorum_timer = Timer()
+    driver._check_quorum(Mock(has_usable_leader=False), NOW + 10)
     (record,) = caplog.records
     assert "did not run for 8000 ms: this process or its machine was paused" in record.getMessage()
 

@@ -327,13 +327,13 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
     other = Peers(Membership("n2", kernel.membership.configured), OwnDisk(backer, theirs), theirs)
     kernel.peer_up("n2", 1, 0)
     kernel.peer_incarnation("n2", 1)
-    kernel.tick(0, 0)
+    kernel.tick(0)
     announce = (0, other.announcement("n1"))
     kernel.peer_messages("n2", [announce], 10)
     effects = kernel.collect(10)
     assert effects is not None
     effects.sends, effects.identity = {}, None
-    kernel.tick(2000, 0)
+    kernel.tick(2000)
     kernel.peer_messages("n2", [announce, announce], 2000)
     effects = kernel.collect(2000)
     assert effects is not None and effects.identity is not None and effects.identity.cluster_uuid

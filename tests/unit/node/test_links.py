@@ -10,6 +10,7 @@ import pytest
 
 from coordlib.node.common import acceptor
 from coordlib.node.common.links import Links
+from coordlib.node.common.timers import TimerScheduler
 from coordlib.transport.base import (
     ConnectionDown,
     ConnectionUp,
@@ -64,6 +65,7 @@ class Ears:
         self.heard: list[tuple[Any, Any]] = []
         self.calls: list[tuple[str, Any]] = []
         self.unsent: list[tuple[int, Any]] = []
+        self.timers = TimerScheduler()
         self.routes: set[bytes] = set()
         self.members = {"n1", "n2", "n3"}
 

@@ -205,7 +205,7 @@ class Client:
 
     def pass_time(self, elapsed_ms: int) -> None:
         self.now += elapsed_ms
-        if self.now >= self.local.next_ms:
+        if self.now >= self.local.timer.at:
             self.local.tick(self.now)
 
 

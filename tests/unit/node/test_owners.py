@@ -31,11 +31,11 @@ def test_a_session_is_reported_until_its_end_is_applied() -> None:
     owners.process_ended("ends", 1000)
     owners.process_ended("elsewhere", 1000)
     for now in (1000, 1000 + REPORT_AGAIN_MS):
-        assert owners.next_ms == now
+        assert owners.timer.at == now
         assert owners.take_due(member.machine, now) == (sessions["ends"],)
     member.run(sessions["ends"], Sessions.close.encode())
     assert owners.take_due(member.machine, 2000) == ()
-    assert owners.next_ms > 1 << 60
+    assert owners.timer.at > 1 << 60
 
 
 def test_a_session_is_reported_although_this_member_has_not_applied_its_opening() -> None:

@@ -18,6 +18,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
 from coordlib.node.common.effects import Asker
 from coordlib.node.common.membership import Membership
+from coordlib.node.common.timers import TimerScheduler
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
@@ -42,6 +43,8 @@ class Leader:
             self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.now
         )
         self.service = self.group.service
+        self.timers = TimerScheduler()
+        self.timers.add(self.group.timers)
         self.request_id = 0
         self.elect()
 
@@ -99,7 +102,7 @@ class Leader:
         end = self.now + elapsed_ms
         while self.now < end:
             self.now = min(end, self.now + 100)
-            self.group.tick(self.now)
+            self.timers.run(self.now)
 
 
 def ready_leader(tuning: Tuning = DEFAULTS) -> Leader:
@@ -342,9 +345,9 @@ def test_keep_alives_share_a_quorum_round_that_begins_after_they_arrived() -> No
     alone = leader.keep_alive(first)
     waiting = [leader.keep_alive(session) for session in others]
     leader.apply()
-    leader.group.tick(leader.now)
+    leader.timers.run(leader.now)
     assert list(leader.replies()) == [alone]
-    assert leader.group.deadline == leader.now + TTL_MS // 100
+    assert leader.timers.deadline == leader.now + TTL_MS // 100
     leader.pass_time(TTL_MS // 100)
     assert leader.replies() == {}
     leader.commit()
@@ -371,7 +374,7 @@ def test_a_fleet_that_falls_silent_is_logged_in_batches() -> None:
         leader.pass_time(1)
     index = leader.log.last_index
     while leader.machine.sessions:
-        leader.pass_time(max(1, leader.group.deadline - leader.now))
+        leader.pass_time(max(1, leader.timers.deadline - leader.now))
         leader.apply()
     assert leader.log.last_index - index < 200  # of 640, with a checkpoint and an expiry for each
 
@@ -473,7 +476,7 @@ def test_an_expiry_of_many_that_is_refused_is_tried_again_in_a_while() -> None:
     leader.apply()
     leader.log.is_full = True
     leader.pass_time(400)
-    assert leader.service.next_expiry > leader.now
+    assert leader.service.expiry_timer.at > leader.now
     leader.log.is_full = False
     leader.pass_time(200)
     leader.apply()

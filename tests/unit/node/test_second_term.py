@@ -123,10 +123,12 @@ def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
         terms.asked.clear()
         terms.answers.clear()
     leader = first.leader
+    leader.timers.remove(leader.group.timers)
     leader.group = ConsensusGroup(
         leader.log, leader.machine, MemoryEvents(), Membership("n1", {"n1": ""}), TIMING, TUNING, leader.now
     )
     leader.service = leader.group.service
+    leader.timers.add(leader.group.timers)
     for terms in (second, first):
         terms.lead_again()
         assert sorted(terms.asked) == sorted(

@@ -124,6 +124,7 @@ def test_a_follower_applies_so_many_entries_at_once() -> None:
         leader.commit()
         assert leader.group.apply(leader.now) == (not delay_ms)
         leader.now += delay_ms
+        leader.timers.run(leader.now)
         assert leader.group.apply(leader.now) == bool(delay_ms)
         assert leader.machine.applied_index == leader.log.last_index
 
@@ -149,8 +150,9 @@ def test_a_snapshot_is_taken_after_so_much_log(is_by_size: bool) -> None:
         leader.log.append(EntryKind.COMMAND, commands.pack_entry(0, 0, 0, 0, put()))
         leader.apply()
         leader.now += APPLY_DELAY_MS
+        leader.timers.run(leader.now)
         leader.apply()
-        leader.group.tick(leader.now)
+        leader.timers.run(leader.now)
     first = taken[0]
     assert taken == [first, first + 3]
 

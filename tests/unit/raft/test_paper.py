@@ -245,7 +245,6 @@ def test_a_proposal_is_appended_and_sent_before_the_own_disk_has_it() -> None:
     appends = [(to, m) for to, m in ready.messages if isinstance(m, AppendEntries)]
     assert [receiver for receiver, _ in appends] == ["b", "c"]
     assert [tuple(entries)] * 2 == [message.entries for _, message in appends]
-    assert appends[0][1] is appends[1][1], "equal messages are one object: the caller encodes it once"
     assert entries == list(ready.entries)
     node.persisted(ready)
 

@@ -70,7 +70,7 @@ def appends(messages: list[tuple[str, RaftMessage]], receiver: str) -> list[Appe
         ("append_entries_max", 0),
         ("inflight_messages_max", 0),
         ("drift_percent", 51),
-        ("commit_notice_ticks", -1),
+        ("hedge_ticks", 0),
     ],
 )
 def test_settings_that_cannot_work_are_refused(setting: str, value: object) -> None:
@@ -409,8 +409,8 @@ def test_nothing_is_ready_after_all_was_taken() -> None:
 # -- commit notices, heartbeats, deadlines
 
 
-def test_a_commit_waits_a_little_for_an_entry_to_ride_on() -> None:
-    """Under load no message is spent on commit news; when it is quiet, followers learn of it soon."""
+def test_a_commit_rides_on_the_next_entry_or_heartbeat() -> None:
+    """No message is spent on commit news, unless a follower wants it."""
     node = lead(make_node("a", ABC), "b", "c")
     for _ in range(3):
         node.propose(b"x")
@@ -418,19 +418,16 @@ def test_a_commit_waits_a_little_for_an_entry_to_ride_on() -> None:
         for name in "bc":
             acknowledge(node, name, node.last_index)
         assert [m for _, m in drain(node) if isinstance(m, Heartbeat)] == []
-    node.tick(node.now + 20)  # the commits came long after the last tick
+    node.tick(node.now + 20)
     assert drain(node) == []
-    assert node.deadline == node.now + 5
-    node.tick(node.now + 5)
+    node.tick(node.deadline)
     told = [(to, m.commit) for to, m in drain(node) if isinstance(m, Heartbeat)]
-    node.tick(node.now + 5)
-    told += [(to, m.commit) for to, m in drain(node) if isinstance(m, Heartbeat)]
     assert sorted(told) == [("b", 4), ("c", 4)]
 
 
 def test_an_entry_that_was_answered_stands_for_a_heartbeat() -> None:
     """Idle traffic is one heartbeat and one answer for each follower and interval, at most."""
-    node = lead(make_node("a", ABC, commit_notice_ticks=0), "b", "c")
+    node = lead(make_node("a", ABC), "b", "c")
     start = node.now
     node.tick(start + 30)
     node.propose(b"x")
@@ -677,7 +674,7 @@ def test_a_reported_loss_of_a_stranger_or_of_the_leader_changes_nothing() -> Non
 
 def test_a_follower_that_wants_commits_hears_of_them_at_once() -> None:
     """Without an answer, and without waiting for an AppendEntries to ride on."""
-    node = lead(make_node("a", ABC, commit_notice_ticks=5), "b", "c")
+    node = lead(make_node("a", ABC), "b", "c")
     drain(node)
     entry = node.propose(b"x")
     drain(node)

@@ -67,7 +67,9 @@ class Trio:
     """Three members and a network. With `late_term`, an old twin of each message arrives before and after it."""
 
     def __init__(self) -> None:
-        self.nodes = {name: make_node(name, ABC, random_ticks=max, commit_notice_ticks=0) for name in ABC}
+        self.nodes = {name: make_node(name, ABC, random_ticks=max) for name in ABC}
+        for node in self.nodes.values():
+            node.wants_commits = True
         self.reads: list[object] = []  # that were confirmed
         self.sent: list[tuple[str, str, RaftMessage]] = []
         self.away = ""

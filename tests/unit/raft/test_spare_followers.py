@@ -7,14 +7,18 @@ from typing import Any
 
 from tests.unit.raft.harness import drain, make_node
 
-BATCH_TICKS = 10
+BATCH_TICKS = 20
+HEDGE_TICKS = 4
 
 
 class Trio:
     """A leader "a". Its follower "b" always answers before "c"."""
 
     def __init__(self, **config: Any) -> None:
-        self.nodes = {name: make_node(name, "abc", spare_batch_ticks=BATCH_TICKS, **config) for name in "abc"}
+        self.nodes = {
+            name: make_node(name, "abc", spare_batch_ticks=BATCH_TICKS, hedge_ticks=HEDGE_TICKS, **config)
+            for name in "abc"
+        }
         self.leader = self.nodes["a"]
         self.heard: list[int] = []  # when "c" got a message
         while not self.leader.commit_index:
@@ -56,11 +60,11 @@ def test_no_write_waits_for_a_batch() -> None:
 
 
 def test_a_spare_follower_replaces_one_that_stalls() -> None:
-    """One write waits for one batch."""
+    """Only one write is late, and it does not wait for the batch."""
     trio = Trio()
     trio.write()
     del trio.nodes["b"]
-    assert 0 < trio.write() <= BATCH_TICKS
+    assert trio.write() == HEDGE_TICKS
     assert not any(trio.write() for _ in range(20))
 
 
@@ -72,6 +76,51 @@ def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
     for _ in range(20):
         trio.write()
         assert trio.leader.commit_index == trio.nodes["c"].commit_index
+
+
+def test_the_time_of_a_batch_counts_from_its_first_entry() -> None:
+    """So the spare follower is not woken together with the others, even if writes are rare."""
+    trio = Trio()
+    for _ in range(3 * BATCH_TICKS):
+        trio.tick()
+    trio.write()
+    for _ in range(BATCH_TICKS):
+        assert trio.nodes["c"].last_index < trio.leader.last_index
+        trio.tick()
+    assert trio.nodes["c"].last_index == trio.leader.last_index
+
+
+def test_a_spare_follower_is_never_a_whole_batch_behind() -> None:
+    trio = Trio(spare_batch_entries=5)
+    for _ in range(30):
+        trio.write()
+        assert trio.leader.last_index - trio.nodes["c"].last_index < 5
+
+
+def test_a_spare_follower_catches_up_at_once_when_it_gets_a_watch() -> None:
+    trio = Trio()
+    trio.write()
+    trio.nodes["c"].wants_commits = True
+    trio.deliver()
+    assert trio.nodes["c"].commit_index == trio.leader.last_index
+
+
+def test_a_transfer_of_the_leadership_does_not_wait_for_a_batch() -> None:
+    trio = Trio()
+    trio.write()
+    trio.leader.transfer_leadership("c")
+    trio.deliver()
+    assert trio.nodes["c"].is_leader
+
+
+def test_followers_without_watches_learn_of_a_commit_within_two_heartbeats() -> None:
+    trio = Trio(heartbeat_ticks=BATCH_TICKS, idle_heartbeat_ticks=2 * BATCH_TICKS)
+    for pause in range(2 * BATCH_TICKS, 5 * BATCH_TICKS):
+        trio.write()
+        for tick in range(1, pause + 1):
+            trio.tick()
+            if tick == 2 * BATCH_TICKS:
+                assert {node.commit_index for node in trio.nodes.values()} == {trio.leader.last_index}
 
 
 def test_no_follower_waits_longer_than_the_idle_interval() -> None:

@@ -208,7 +208,7 @@ def test_numbers_and_fields_of_kinds_are_those_of_the_documented_format() -> Non
 def test_encoded_messages_do_not_change() -> None:
     """Wire: one short message and one with entries, byte by byte."""
     assert encode_messages([(0, HeartbeatReply(3, 18))]) == bytes.fromhex(
-        "9a00000001 84 1806 1b0000000000000000 1b0000000000000003 1b0000000000000012"
+        "9a00000001 85 1806 1b0000000000000000 1b0000000000000003 1b0000000000000012 f4"
     )
     assert encode_messages(
         [(7, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 1, b"ab"),)))]
