@@ -91,14 +91,11 @@ class RaftLog:
         self.restored: SnapshotMeta | None = None  # the caller has not yet been told to restore this one
         # Invariant: ascending by index; the first is in force at `start_index` or from the snapshot on.
         self._configurations: list[tuple[int, Configuration]] = [(snapshot.index, snapshot.configuration)]
+        # The newest one in the log, which is in force from the moment it was appended (Thesis §4.1).
+        self.configuration = snapshot.configuration
         self._note_configurations([entry for entry in kept if entry.index > snapshot.index])
 
     # -- looking
-
-    @property
-    def configuration(self) -> Configuration:
-        """The newest in the log, in force from the moment it was appended (Thesis §4.1)."""
-        return self._configurations[-1][1]
 
     @property
     def configuration_index(self) -> int:
@@ -212,7 +209,8 @@ class RaftLog:
     def _note_configurations(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == _CONFIGURATION:
-                self._configurations.append((entry.index, self.decode_configuration(entry.data)))
+                self.configuration = self.decode_configuration(entry.data)
+                self._configurations.append((entry.index, self.configuration))
 
     def _truncate(self, index: int) -> None:
         """Drop the entries from `index` on, with their configurations. None of them is committed."""
@@ -221,6 +219,7 @@ class RaftLog:
         self.last_term = self._entries[-1].term if self._entries else self.start_term
         while self._configurations[-1][0] >= index:
             self._configurations.pop()
+        self.configuration = self._configurations[-1][1]
         if index <= self.writing_index:
             self.rewrites += 1
             self.writing_index = index - 1
@@ -270,6 +269,7 @@ class RaftLog:
             self.start_index, self.start_term = start_index, start_term
         later = [item for item in self._configurations if item[0] > meta.index]
         self._configurations = [(meta.index, meta.configuration), *later]
+        self.configuration = self._configurations[-1][1]
 
     def restore(self, meta: SnapshotMeta) -> None:
         """Forget all entries: the log goes on after a snapshot that a leader sent. Its file is durable."""
@@ -279,6 +279,7 @@ class RaftLog:
         self.commit_index = self.applying_index = meta.index
         self.start_term = self.last_term = meta.term
         self._configurations = [(meta.index, meta.configuration)]
+        self.configuration = meta.configuration
         self.rewrites += 1
 
     def check_invariants(self) -> None:

@@ -95,26 +95,20 @@ def segment_header(disk_id: bytes, number: int, size: int) -> bytes:
     return (fields + _CHECKSUM.pack(crc32(fields))).ljust(SEGMENT_HEADER_SIZE, b"\0")
 
 
-def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> tuple[bytearray, int]:
+def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> tuple[bytes, int]:
     """
-    Join encoded records into one batch, ready to be written.
-
-    Args:
-        parts: Record headers and payloads. `parts[0]` is a placeholder of BATCH_HEADER_SIZE bytes, so that
-            the batch is joined once and not copied again.
+    Join the headers and payloads of records into one batch, ready to be written.
 
     Returns:
-        The bytes, and the header checksum: `previous` of the next batch.
+        The bytes, and the header checksum, which is `previous` for the next batch.
     """
-    data = bytearray().join(parts)
-    data += _PADDINGS[len(data) & 7]
-    invariant(len(data) < BATCH_SIZE_MAX, "a batch of %d bytes is too large", len(data))
-    with memoryview(data) as view:
-        checksum = crc32(view[BATCH_HEADER_SIZE:], previous)
-    header = _BATCH_HEADER.pack(_BATCH_MAGIC, len(data) - BATCH_HEADER_SIZE, sequence, previous, checksum)
-    header_checksum = crc32(header, seed)
-    data[:28] = header + _CHECKSUM.pack(header_checksum)
-    return data, header_checksum
+    body = b"".join(parts)
+    body += _PADDINGS[len(body) & 7]
+    if len(body) >= BATCH_SIZE_MAX - BATCH_HEADER_SIZE:
+        invariant(False, "a batch of %d bytes is too large", len(body))
+    header = _BATCH_HEADER.pack(_BATCH_MAGIC, len(body), sequence, previous, crc32(body, previous))
+    checksum = crc32(header, seed)
+    return header + checksum.to_bytes(8, "little") + body, checksum
 
 
 class RecordBatch(NamedTuple):

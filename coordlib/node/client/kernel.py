@@ -442,7 +442,7 @@ class ClientKernel:
         out = self.out
         if self.copies.maps.wanted:
             self.copies.settle(now)
-        if session.marks:
+        if session.marks and session.marks[0][0] <= self.copies.maps.context.index:
             session.caught_up(self.copies.maps.context.index)
         if self.local.outgoing and self.local.member is not None:
             # A member that lacks what the leader had one keep-alive ago is stalled: it must not say that nothing has changed.

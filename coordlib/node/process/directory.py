@@ -183,6 +183,13 @@ class MemberDirectory:
             return None
         return None if owner == os.geteuid() else owner
 
+    def modified_ns(self) -> int:
+        """Return the time at which a file was last added or removed, or 0 if the directory cannot be read."""
+        try:
+            return os.stat(self.path).st_mtime_ns
+        except OSError:
+            return 0
+
     def has_identity(self) -> bool:
         return os.path.exists(f"{self.path}/{IDENTITY_NAME}")
 

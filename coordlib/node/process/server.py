@@ -34,6 +34,9 @@ LINGER_MS: Final = 5000
 """If its last handle was killed, a member waits so long for the next one: a server soon replaces its workers."""
 
 LOOK_SECONDS: Final = 0.1
+READ_DIRECTORY_MS: Final = 1000
+"""While no file is added to the directory or removed from it, a member that is in use reads it only at this interval."""
+
 LOG_TEXT_MAX: Final = 16_000  # characters
 
 DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
@@ -95,10 +98,18 @@ class Server:
         self._version = version
         self._directory = MemberDirectory(settings)
         self._needed_ms = monotonic_ms()
+        # When this member last found handles in the directory, and the modification time that the directory had then.
+        self._in_use = (0, -1)
 
     def should_stop(self) -> bool:
-        """Whether it has stopped by itself, or is no longer wanted. Call it a few times a second."""
-        if not self.driver.is_running or self._is_removed():
+        """Return True if the member has stopped or is no longer wanted. Call it a few times a second."""
+        if not self.driver.is_running:
+            return True
+        now, modified_ns = monotonic_ms(), self._directory.modified_ns()
+        if modified_ns == self._in_use[1] and now - self._in_use[0] < READ_DIRECTORY_MS and self.linger_ms:
+            self._needed_ms = now
+            return False  # reading the directory would take the interpreter from the node thread for a millisecond
+        if self._is_removed():
             return True
         try:
             attached = self._directory.attached()
@@ -106,7 +117,7 @@ class Server:
             return False  # for example, there is no free descriptor
         own = next((version for version in attached if version == self._version), None)
         if own is not None:
-            self._version, self._needed_ms = own, monotonic_ms()
+            self._version, self._needed_ms, self._in_use = own, now, (now, modified_ns)
         successor = wanted(attached) or self._version
         if successor != self._version and (successor.is_pinned or successor.made_ms >= self._version.made_ms):
             return True
