@@ -23,12 +23,13 @@ print(*sys.modules.keys() - before)
 """
 
 NOT_FOR_A_CLIENT = (
-    *("importlib.metadata", "multiprocessing", "coordlib.monitoring", "coordlib.raft.rawnode"),
+    *("asyncio", "importlib.metadata", "multiprocessing", "ssl", "subprocess", "tempfile"),
+    *("coordlib.monitoring", "coordlib.raft.rawnode"),
     *("coordlib.node.etcd", "coordlib.node.log", "coordlib.node.member", "coordlib.node.process"),
 )
 
 
-def test_a_client_that_takes_a_lock_imports_no_member_and_no_monitoring(tmp_path: Path) -> None:
+def test_a_client_that_takes_a_lock_imports_no_member_no_monitoring_and_no_asyncio(tmp_path: Path) -> None:
     members = free_endpoints(["a"])
     command = [sys.executable, "-c", SCRIPT, members["a"], SECRET]
     with coordlib.Cluster(

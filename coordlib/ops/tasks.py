@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from coordlib.ops.aio import asyncio
 from coordlib.ops.pool import start_thread
 from coordlib.ops.request import (
     Do,

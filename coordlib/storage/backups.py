@@ -11,9 +11,9 @@ from __future__ import annotations
 import hashlib
 import os
 import struct
-import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from coordlib import system
@@ -34,9 +34,9 @@ class BackupWriter:
         self._path = os.path.realpath(path)
         if os.path.exists(self._path) and not os.path.isfile(self._path):
             raise UsageError(f"{path} is not a regular file: give the name of the backup file")
-        self._directory, name = os.path.split(self._path)
-        descriptor, self._temporary = tempfile.mkstemp(".tmp", f"{name}.", self._directory)
-        self._file = os.fdopen(descriptor, "wb")
+        self._directory = os.path.dirname(self._path)
+        self._temporary = f"{self._path}.{os.urandom(8).hex()}.tmp"
+        self._file = open(self._temporary, "xb", opener=partial(os.open, mode=0o600))  # noqa: SIM115
         self._hash = hashlib.sha256()
         self._append(_MAGIC + _NUMBER.pack(FORMAT_VERSION))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -43,6 +42,7 @@ from coordlib.api.transactions.initiator import Options, TransactionOptions, out
 from coordlib.api.transactions.services import AsyncService, service_for
 from coordlib.api.transactions.transaction import AsyncTransaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
+from coordlib.ops.aio import asyncio
 from coordlib.txn.branches import Resource
 
 __all__ = ["AsyncCluster", "connect_async"]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
 
 from coordlib.api.core.base import Background
+from coordlib.ops.aio import asyncio, running_loop
 
 __all__ = ["BackgroundWork"]
 
@@ -39,14 +39,7 @@ class BackgroundWork:
     def enter_loop(self) -> None:
         """Remember the running event loop, if there is one, and resume the work that was waiting for a loop."""
         if self.loop is None or self.loop.is_closed():
-            self.loop = _running_loop()
+            self.loop = running_loop()
             self._paused.update({work: True for work in list(self._work) if work._was_cancelled})
         if self._paused:
-            self.resume(in_loop=_running_loop() is not None)
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
+            self.resume(in_loop=running_loop() is not None)

@@ -8,7 +8,6 @@ to the `Runtime` of the calling process.
 from __future__ import annotations
 
 import logging
-from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -22,6 +21,7 @@ from coordlib.config import ClientSettings, Timing
 from coordlib.errors import CoordError, ForkedError, NoQuorum, UsageError
 from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.client.driver import ClientDriver
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
 from coordlib.ops.tasks import arun
 from coordlib.system import monotonic_ms
@@ -244,7 +244,7 @@ class ClusterNode:
         self._current_runtime().background.enter_loop()
 
     @property
-    def loop(self) -> AbstractEventLoop:
+    def loop(self) -> asyncio.AbstractEventLoop:
         loop = self._runtime.background.loop
         if loop is None:
             raise UsageError("no event loop has used this AsyncCluster yet: start it within one")

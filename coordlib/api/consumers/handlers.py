@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import threading
-from asyncio import CancelledError, current_task
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeAlias
@@ -12,6 +11,7 @@ from typing import Any, TypeAlias
 from coordlib.api.streams.events import reader_of
 from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import Do, OpGen
 
 __all__ = ["Handler", "Handlers", "call", "check_handler"]
@@ -84,8 +84,8 @@ class Handlers:
             result = self._by_name[event.type](event)
             if inspect.isawaitable(result):
                 await result
-        except CancelledError as error:
-            if (task := current_task()) is None or task.cancelling():
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
             # Nobody has cancelled the worker, so it must not end.
             raise RuntimeError("the function has awaited something that was cancelled") from error

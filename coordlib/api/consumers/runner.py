@@ -9,7 +9,6 @@ What must not live here: positions, views and partitions.
 
 from __future__ import annotations
 
-import asyncio
 import contextvars
 import logging
 import threading
@@ -23,6 +22,7 @@ from coordlib.api.core.routing import root_of
 from coordlib.backoff import backoff
 from coordlib.config import plain_name
 from coordlib.errors import ClusterClosed, ForkedError
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import OpGen, Pause
 
 __all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]

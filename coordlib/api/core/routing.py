@@ -12,7 +12,6 @@ Invariant: a request for a name is sent only when the number of shards is known,
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from functools import partial
 from types import GeneratorType
@@ -24,6 +23,7 @@ from coordlib.errors import CommitTimeout, DefiniteError, NoQuorum, UsageError
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions
 from coordlib.node.client.copies import CopiedMaps
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import (
     AllShards,
     Interruption,
@@ -117,7 +117,7 @@ class Shard:
         return self.driver.fresh_ms
 
     @property
-    def loop(self) -> AbstractEventLoop:
+    def loop(self) -> asyncio.AbstractEventLoop:
         return self.root.loop
 
     @property

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from contextlib import suppress
 
@@ -12,6 +11,7 @@ from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.lock import LockBase, Owner
 from coordlib.errors import LockCancelled, LockTimeout
+from coordlib.ops.aio import asyncio
 
 __all__ = ["AsyncLock"]
 

@@ -7,9 +7,8 @@ number of permits, and in the holds that a thread or task can have.
 
 from __future__ import annotations
 
-import asyncio
 import threading
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from coordlib.api.core.routing import root_of
@@ -18,6 +17,7 @@ from coordlib.api.locks.lock import Acquisition, Hold, Lock, LockBase, Owner, co
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
+from coordlib.ops.aio import asyncio, running_loop
 from coordlib.ops.request import SessionState
 
 __all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Semaphore"]
@@ -82,10 +82,8 @@ class RLock(_Reentrant, Lock):
     """
 
     def _caller(self) -> Owner:
-        with suppress(RuntimeError):  # no event loop is running
-            if (task := asyncio.current_task()) is not None:
-                return task
-        return threading.current_thread()
+        task = asyncio.current_task() if running_loop() is not None else None
+        return task or threading.current_thread()
 
     # `threading.Condition` uses these methods to release the lock completely while it waits.
 

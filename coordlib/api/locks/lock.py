@@ -17,7 +17,6 @@ Invariant: this process asks the cluster to release a lock only after its grant 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 import warnings
@@ -26,7 +25,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 from weakref import WeakSet, ref
 
 from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, Node, Token
@@ -54,6 +53,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Locks
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import (
     FOREVER_MS,
     Expiry,
@@ -90,7 +90,7 @@ log = logging.getLogger("coordlib")
 LOST_HOLDS_MAX: Final = 100
 """The number of acquisitions that a lock object remembers after they were lost without being released."""
 
-Owner = threading.Thread | asyncio.Task[Any]
+Owner: TypeAlias = "threading.Thread | asyncio.Task[Any]"
 
 
 # --- the acquisition --------------------------------------------------------------------------------------
@@ -541,7 +541,7 @@ def cancel_task(grant: Grant) -> None:
             grant.has_cancelled_task = task.cancel()
 
     for hold in grant.holds[:1]:
-        if isinstance(hold.owner, asyncio.Task):
+        if hold.owner is not None and not isinstance(hold.owner, threading.Thread):
             with suppress(RuntimeError):  # the loop has been closed, along with its tasks
                 hold.owner.get_loop().call_soon_threadsafe(cancel, hold, hold.owner)
 
@@ -613,9 +613,9 @@ class Hold:
         return self.acquisition.is_used_by(self)
 
     def describe(self) -> str:
-        if isinstance(self.owner, asyncio.Task):
-            return f"this process (task {self.owner.get_name()!r})"
-        return "this process" if self.owner is None else f"this process (thread {self.owner.name!r})"
+        if isinstance(self.owner, threading.Thread):
+            return f"this process (thread {self.owner.name!r})"
+        return "this process" if self.owner is None else f"this process (task {self.owner.get_name()!r})"
 
     def begin(self, acquisition: Acquisition) -> None:
         """Start using `acquisition`. A block begins again if its lock is released and acquired inside it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-from asyncio import CancelledError, Task, current_task, get_running_loop, wait
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -43,6 +42,7 @@ from coordlib.machine import commands
 from coordlib.machine.history import split_page
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import Do, OpGen, OrderedQuery, Pause
 from coordlib.wire.messages import RequestKind
 
@@ -332,8 +332,8 @@ async def _call_in_task(callback: Callable[[], object]) -> None:
         result = callback()
         if isawaitable(result):
             await result
-    except CancelledError as error:
-        task = current_task()
+    except asyncio.CancelledError as error:
+        task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
         raise RuntimeError("the callback has awaited something that was cancelled") from error
@@ -396,7 +396,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     """
 
     needs_loop = True
-    _task: Task[None] | None = None  # calls back
+    _task: asyncio.Task[None] | None = None  # calls back
 
     def _begin(
         self,
@@ -416,11 +416,11 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         return self._task is not None and (self._task.cancelled() or self._task.get_loop().is_closed())
 
     def resume(self) -> None:
-        earlier, loop = self._task, get_running_loop()
+        earlier, loop = self._task, asyncio.get_running_loop()
 
         async def work() -> None:
             if earlier is not None and earlier.get_loop() is loop:
-                await wait([earlier])  # one callback at a time
+                await asyncio.wait([earlier])  # one callback at a time
             with suppress(ClusterClosed):
                 await self._node.arun(self._call_back_gen())
 

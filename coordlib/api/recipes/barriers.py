@@ -10,13 +10,12 @@ Invariant: a round has exactly `parties` parties. If one of them passes, none of
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable, iscoroutinefunction
-from typing import ClassVar, Final
+from typing import Final
 
 from coordlib.api.core.base import AsyncBlock, Node, deadline_of, retry_in_outage_gen
 from coordlib.api.core.codec import decode_value, encode_name, encode_value
@@ -36,6 +35,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.maps import Maps
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import Do, OpGen, Request
 from coordlib.wire.messages import RequestKind
 
@@ -69,8 +69,6 @@ async def _call_in_task(action: Callable[[], object]) -> None:
 class _BarrierBase:
     """What `Barrier` and `AsyncBarrier` share."""
 
-    _error: ClassVar[type[RuntimeError]] = threading.BrokenBarrierError
-
     def __init__(
         self,
         node: Node,
@@ -93,6 +91,9 @@ class _BarrierBase:
         self._action = action
         self._timeout = timeout
         self._value = encode_value(parties)
+
+    def _error(self, message: str) -> RuntimeError:
+        return threading.BrokenBarrierError(message)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.parties} parties>"
@@ -265,7 +266,8 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
     .. versionadded:: 0.1
     """
 
-    _error = asyncio.BrokenBarrierError
+    def _error(self, message: str) -> RuntimeError:
+        return asyncio.BrokenBarrierError(message)
 
     async def wait(self, timeout: float | None = -1) -> int:
         """See `Barrier.wait`."""

@@ -11,7 +11,6 @@ that hangs does not delay anything else. The work itself is in `coordlib.txn.rec
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import queue
 import threading
@@ -24,6 +23,7 @@ from coordlib.api.core.base import Node
 from coordlib.api.transactions.gtids import GtidSource
 from coordlib.errors import ClusterClosed, CoordError, FatalError, ForkedError, StorageFailed, UsageError
 from coordlib.machine.transactions import Transactions
+from coordlib.ops.aio import asyncio
 from coordlib.ops.pool import WorkerPool, join
 from coordlib.ops.request import FOREVER_MS, OpGen, Request
 from coordlib.txn.branches import Resource

@@ -8,7 +8,6 @@ with the response. `coordlib.txn.service_branches` prepares both, and commits or
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from contextvars import Context, copy_context
@@ -23,6 +22,7 @@ from coordlib.api.locks.lock import enter_keeper
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.initiator import TIMEOUT_MS_MAX
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import OpGen, run
 from coordlib.ops.tasks import arun, wait_in_loop
 from coordlib.txn.exports import LISTENERS, Listener

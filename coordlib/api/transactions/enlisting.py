@@ -8,7 +8,6 @@ because it is what Django has in place of a connection that is not open.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -17,6 +16,7 @@ from coordlib.api.core.base import Node
 from coordlib.api.core.scope import Hook, Scope, ScopeRole, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import Do, OpGen, Together
 from coordlib.txn.branches import Branch
 from coordlib.txn.participants import LocalParticipant, check_can_prepare

@@ -14,7 +14,6 @@ adapters for HTTP.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeVar
 
@@ -34,6 +33,7 @@ from coordlib.errors import (
     UsageError,
     VoteMissing,
 )
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import OpGen
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.exports import Callee, CalleeVote, Header, seal, unseal

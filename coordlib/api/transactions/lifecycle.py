@@ -10,7 +10,6 @@ The life cycle of a transaction block, which is the same for an initiator, a cal
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import weakref
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from coordlib.api.core.routing import sender
 from coordlib.api.core.scope import Scope, TransactionBlock
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import OpGen, RequestDriver
 from coordlib.txn.participants import abandon_branches
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -21,6 +20,7 @@ from coordlib.api.transactions.initiator import Options, join_or_begin
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.services import AsyncService, Service, service_for
 from coordlib.errors import UsageError
+from coordlib.ops.aio import asyncio
 from coordlib.ops.request import run
 from coordlib.ops.tasks import arun
 from coordlib.txn.branches import Enlistable
