@@ -27,6 +27,7 @@ from coordlib.errors import (
 from coordlib.machine.commands import (
     Command,
     Guard,
+    Query,
     Topics,
     UnknownCommand,
     decode_command,
@@ -308,30 +309,37 @@ class Machine:
             leader_clock: What the leader would log as the time now. See `Context`.
             quiet: Of a query that has waited. See `Context`.
         """
-        context = self._context
-        context.leader_clock, context.quiet = leader_clock, quiet
+        self._context.leader_clock, self._context.quiet = leader_clock, quiet
         try:
             declared, args = decode_query(query, self.limits)
+        except CoordError as error:
+            return encode_error(error)
+        return self._answer(declared, args)
+
+    def wait_condition(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
+        """The reply to a query that a caller waits for. None: the caller has to wait longer."""
+        context = self._context
+        context.leader_clock, context.quiet = None, quiet
+        try:
+            declared, args = decode_query(query, self.limits)
+        except CoordError as error:
+            return encode_error(error)
+        is_pending = None if declared.kind in self.refused_queries else declared.is_pending
+        if is_pending is not None and is_pending(context.kinds[declared.kind], *args):
+            return None
+        return self._answer(declared, args)
+
+    def _answer(self, declared: Query[...], args: list[Any]) -> bytes:
+        try:
             if declared.kind in self.refused_queries:
                 raise UsageError(self.refused_queries[declared.kind])
-            return encode((0, *declared.function(context.kinds[declared.kind], *args)))
+            return encode((0, *declared.function(self._context.kinds[declared.kind], *args)))
         except EventUnavailable:
             return b""
         except FatalError:
             raise
         except CoordError as error:
             return encode_error(error)
-
-    def wait_condition(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
-        """The reply to a query that a caller waits for. None: the caller has to wait longer."""
-        self._context.quiet = quiet
-        try:
-            declared, args = decode_query(query, self.limits)
-        except CoordError as error:
-            return encode_error(error)
-        if declared.is_pending is not None and declared.is_pending(self._context.kinds[declared.kind], *args):
-            return self.query(query) if declared.kind in self.refused_queries else None
-        return self.query(query, None, quiet)
 
     @property
     def progress(self) -> MachineProgress:
