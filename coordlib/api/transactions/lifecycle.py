@@ -20,7 +20,7 @@ from coordlib.api.core.routing import sender
 from coordlib.api.core.scope import Scope, TransactionBlock
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
-from coordlib.ops.aio import asyncio
+from coordlib.ops.aio import asyncio, running_loop
 from coordlib.ops.request import OpGen, RequestDriver
 from coordlib.txn.participants import abandon_branches
 
@@ -163,7 +163,7 @@ class Lifecycle:
             self._finalizer.atexit = False
             if finisher.owns_scope:
                 scope.transaction = weakref.ref(transaction)
-                scope.blocks_event_loop = not is_awaited and asyncio._get_running_loop() is not None
+                scope.blocks_event_loop = not is_awaited and running_loop() is not None
             self._phase = _Phase.IN_BLOCK if is_block else _Phase.BEGUN
             self._block.enter()
         except BaseException:

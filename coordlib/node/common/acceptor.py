@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib.errors import ProtocolError
-from coordlib.node.common.connection import Batch, Connection, FaultLog, MemberListener
+from coordlib.node.common.connection import Batch, FaultLog, MemberListener, PeerConnection
 from coordlib.transport.base import FrameTransport
 from coordlib.wire.channel import Channel, Opened, RejectFrame, Responder
 from coordlib.wire.faults import SealBroken
@@ -46,7 +46,7 @@ class Acceptor:
         faults: FaultLog,
         on_restart: Callable[[str], None],
     ) -> None:
-        self.connections: dict[bytes, Connection[bytes]] = {}
+        self.connections: dict[bytes, PeerConnection[bytes]] = {}
         self._name = name
         self._transport = transport
         self._responder = responder
@@ -95,7 +95,7 @@ class Acceptor:
                 connections[oldest.address] = connections.pop(oldest.address)
             else:
                 self.drop(oldest.address)
-        connections[route] = Connection(route, channel, self._admit, route)
+        connections[route] = PeerConnection(route, channel, self._admit, route)
 
     def drop(self, route: bytes, unsent: Batch = ()) -> None:
         """Forget a route. If it leads to a client, tell the kernel, along with the messages that could not be sent."""
@@ -121,7 +121,7 @@ class Acceptor:
         admit = self._admit_member if connection.channel.peer.is_member else self._admit_client
         admit(connection, messages, now)
 
-    def _admit_client(self, connection: Connection[bytes], messages: Batch, now: int) -> None:
+    def _admit_client(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
         kernel, route = self._kernel, connection.address
         if not kernel.can_reach(route):
             if not self._transport.has_room():
@@ -138,7 +138,7 @@ class Acceptor:
         connection.handler = kernel.client_messages
         kernel.client_messages(route, messages, now)
 
-    def _admit_member(self, connection: Connection[bytes], messages: Batch, now: int) -> None:
+    def _admit_member(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
         kernel, channel = self._kernel, connection.channel
         name, incarnation = channel.peer.node, channel.peer.incarnation
         if name == self._name:
@@ -173,5 +173,5 @@ class Acceptor:
         self._incarnations.pop(name, None)
         self.recheck_members()
 
-    def _reset(self, connection: Connection[bytes]) -> None:
+    def _reset(self, connection: PeerConnection[bytes]) -> None:
         connection.handler, connection.source = self._admit, connection.address

@@ -12,7 +12,7 @@ from coordlib.node.common.timers import TimerScheduler
 from coordlib.wire.channel import Channel
 from coordlib.wire.quarantine import LogLimiter
 
-__all__ = ["Batch", "Connection", "FaultLog", "MemberListener", "PeerListener"]
+__all__ = ["Batch", "FaultLog", "MemberListener", "PeerConnection", "PeerListener"]
 
 Batch: TypeAlias = Sequence[tuple[int, Any]]
 """The messages of one frame, each with the number of its group."""
@@ -20,7 +20,7 @@ Batch: TypeAlias = Sequence[tuple[int, Any]]
 Address = TypeVar("Address", int, bytes)
 
 
-class Connection(Generic[Address]):
+class PeerConnection(Generic[Address]):
     """
     Everything that a frame needs on its way between the transport and the kernel. Each handshake creates a new one.
 
