@@ -9,7 +9,6 @@ The process that queues the task acquires a lease, and the worker releases it. A
 when the process that took it exits.
 """
 
-import logging
 import sys
 import time
 
@@ -43,16 +42,18 @@ def request_rebuild(index: str) -> bool:
 @app.task(name="rebuild", time_limit=RUN_SECONDS)  # type: ignore[untyped-decorator]
 def rebuild(index: str, key: str) -> None:
     lease = cluster.lease(f"rebuild-{index}")
-    try:
-        lease.extend(key, ttl=RUN_SECONDS)
-    except coordlib.LockLost:
-        logging.warning("skipping the rebuild of %s: its lease has ended, so another may be queued", index)
-        return
+    lease.extend(
+        key, ttl=RUN_SECONDS
+    )  # raises if the lease expired in the queue, as another task may have replaced this one
     try:
         time.sleep(0.1)  # the actual work
         cluster.map("rebuilds").add(index)
-    finally:
+    except (
+        Exception
+    ):  # not `finally`: when a worker shuts down, the message may return to the queue with the same key
         lease.release(key)
+        raise
+    lease.release(key)
 
 
 if __name__ == "__main__":
