@@ -55,6 +55,11 @@ _MUST_CONTINUE: Final = {
 }
 """For each supported driver, a query that tells whether an open transaction has writes or a snapshot that must not end yet."""
 
+_TENANT: Final = (
+    "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
+)
+_SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
+
 _attached: Final[list[Django]] = []
 _last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
 """By alias. A coroutine finds the connections here on which its calls of `sync_to_async` run."""
@@ -194,7 +199,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return connection
 
     def prepared(self) -> list[PreparedBranch]:
-        return list(self.adapter.prepared()) if self.driver in _MUST_CONTINUE else []
+        return list(self.adapter.prepared()) if self.driver in ("psycopg", "pymysql") else []
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         finish: Finish = self.adapter.finish(branch, commit)
@@ -318,8 +323,25 @@ class DjangoBranch(OrmBranch[Django]):
 
     def flush(self) -> None:
         """Move Django's hooks to the transaction. In a coroutine, they return to the thread that has the connection."""
+        tenant = self._read_tenant() if self.is_callee else None
         for hook in self._connection.take_hooks():
+            if tenant is not None:
+                hook = partial(_call_for_tenant, self.resource.alias, tenant, hook)
             self._transaction.on_commit(hook, sync_to_async(hook))
+
+    def _read_tenant(self) -> tuple[str, str] | None:
+        """Return the search path and the role of a PostgreSQL connection, unless a new connection would have the same ones."""
+        driver = self._connection.driver_connection
+        if (
+            self.resource.driver != "psycopg"
+            or driver is None
+            or driver.info.transaction_status.name != "INTRANS"
+        ):
+            return None
+        with self._connection.internal_use():
+            search_path, role, default_path = driver.execute(_TENANT).fetchone()
+        default_role = self.connection.settings_dict["OPTIONS"].get("assume_role") or "none"
+        return None if (search_path, role) == (default_path, default_role) else (search_path, role)
 
     def abandon(self) -> None:
         self._release(Ending.ROLLED_BACK)
@@ -397,6 +419,21 @@ class SavepointBranch:
 def _default_name(alias: str, settings: dict[str, Any]) -> str:
     parts = {"NAME": ":", "HOST": "@", "PORT": ":"}
     return alias + "".join(f"{mark}{settings[key]}" for key, mark in parts.items() if settings[key])
+
+
+def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], object]) -> None:
+    """Call the hook of a callee, whose request has ended, on a connection with that request's search path and role."""
+    with db.connections[alias].cursor() as cursor:
+        cursor.execute(_TENANT)
+        previous = cursor.fetchone()[:2]
+        cursor.execute(_SET_TENANT, tenant)
+    try:
+        hook()
+    finally:
+        with db.connections[
+            alias
+        ].cursor() as cursor:  # Django's pool may lend this connection to a request next
+            cursor.execute(_SET_TENANT, previous)
 
 
 def _watching(adapter: Any, driver_connection: object) -> AbstractContextManager[None]:

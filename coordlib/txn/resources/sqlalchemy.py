@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.ops.parallel import Stages
-from coordlib.ops.pool import start_thread
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.resources import sqlalchemy_internals as internals
 from coordlib.txn.resources.common import CONNECT_S, LoopBranch, Phase, ResourceBase, cleaning_up
@@ -287,10 +286,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         return await_only(asyncio.wait_for(greenlet_spawn(creator), self._connect_timeout))
 
     def _call(self, method: Callable[..., T], *arguments: object) -> T:
-        def call() -> T:
-            return asyncio.run(greenlet_spawn(method, *arguments))
-
-        return call() if asyncio._get_running_loop() is None else start_thread(call, "coordlib-io").result()
+        return asyncio.run(greenlet_spawn(method, *arguments))
 
     def resolve(self, target: object) -> object:
         """Like `SQLAlchemy.resolve`, but for an `async_scoped_session`."""
@@ -417,7 +413,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         self.connection: Connection | None = None
         self.is_orm = self.session is not None
         self._target = target
-        self._owns_session = self._must_close = owns_session
+        self._must_close = owns_session  # also once the application has closed it
         self._was_twophase = self.session is not None and self.session.twophase
         self._context = copy_context()  # it is inside the transaction
         self._stage = _Stage.OPEN if self.is_orm else _Stage.SEALED
@@ -581,7 +577,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     def abandon(self) -> None:
         """See `Branch`. The application's session refuses work until the application rolls it back or closes it."""
-        if not self._owns_session and not self._is_released:
+        if not self._must_close and not self._is_released:
             self._stage, self._failure = _Stage.ABANDONED, self._failure or self._ended_by_application()
             if self._branch is not None:
                 self._branch.abandon()

@@ -584,7 +584,7 @@ def test_a_commit_does_not_wait_for_a_thread_of_the_event_loop(shop: Shop) -> No
 # --- Django -----------------------------------------------------------------------------------------------
 
 DJANGO = """
-import asyncio, sys
+import asyncio, contextlib, sys
 import httpx, psycopg
 from django.conf import settings
 from django.core.asgi import get_asgi_application
@@ -609,10 +609,21 @@ def view(request, name):
         raise conflicts.pop()
     return HttpResponse()
 
+def failing(get_response):
+    def middleware(request):
+        response = get_response(request)
+        assert request.path != "/half"
+        return response
+    return middleware
+
+def handler500(request):
+    return HttpResponse("sorry")
+
 urlpatterns = [path("<name>", view)]
 settings.configure(
     COORDLIB_HANDLE=cluster, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["a"], SECRET_KEY="x",
-    MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"] * 2,  # the outer one keeps the inner one's vote
+    # The outer one keeps the inner one's vote.
+    MIDDLEWARE=[*["coordlib.contrib.django.TransactionMiddleware"] * 2, "__main__.failing"],
 )
 client = httpx.Client(transport=Transport("http://a", transport=httpx.WSGITransport(get_wsgi_application())))
 tasks = httpx.AsyncClient(transport=AsyncTransport("http://a", transport=httpx.ASGITransport(get_asgi_application())))
@@ -632,6 +643,8 @@ for post in (post_wsgi, post_asgi):
     tx = cluster.transaction(timeout=60).begin()
     assert post("http://a/undone") == 200
     tx.rollback()
+    with contextlib.suppress(coordlib.TransactionAborted), cluster.transaction(timeout=60):
+        assert post("http://a/half") == 200
     assert post(f"http://a/alone_{post.__name__}") == 200
 bare = httpx.Client(transport=client._transport._transport)
 assert bare.post("http://a/stranger", headers={"Coordlib-Transaction": "x"}).status_code == 403

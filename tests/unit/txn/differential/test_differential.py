@@ -129,7 +129,7 @@ async def observe(admin: psycopg.Connection[Any], application: str, script: Any,
     )
 
 
-def as_documented(own: Observation, application: str, mode: Mode) -> Observation:
+def as_documented(own: Observation, mode: Mode) -> Observation:
     """Return what should be observed with coordlib."""
     if mode == "caller":
         return own
@@ -138,9 +138,6 @@ def as_documented(own: Observation, application: str, mode: Mode) -> Observation
         # A callee checks deferred constraints at its vote, when its response is ready. Its caller gets the error instead.
         expected.responses["deferred"] = 200, {"identity": "ada as ada", "timeouts": ""}
         expected.errors = [error for error in own.errors if error != "IntegrityError"]
-    if application.startswith("django"):
-        # The hooks of a callee run after its request, without the state of that request's connection.
-        expected.hooks = [hook.partition(" for ")[0] for hook in own.hooks]
     return expected
 
 
@@ -155,10 +152,8 @@ def test_an_application_behaves_as_with_its_own_transactions(
     for mode in modes:
         found, expected = (
             asyncio.run(observe(admin, application, script, mode)),
-            as_documented(own, application, mode),
+            as_documented(own, mode),
         )
-        if mode == "callee":
-            found.hooks = [hook.partition(" for ")[0] for hook in found.hooks]
         if script is burst or application == "django-pool":
             # Which connection serves a request depends on timing, but only those of the pool may be used.
             assert found.connection_count <= max(own.connection_count, POOL_SIZE)

@@ -80,7 +80,6 @@ def read_state() -> Any:
 
 
 def write(service: Service, action: str, name: str) -> JsonResponse:
-    # The hook of a callee gets a new connection: see "ORMs in a callee" in the guide to databases.
     transaction.on_commit(lambda: service.hooks.append(f"{name} for {read_state()[1]}"))
     Note.objects.create(name=name, number=1 if action == "deferred" else None)
     Audit.objects.create(name=name)
@@ -105,7 +104,7 @@ def write_atomically(service: Service, action: str, name: str) -> JsonResponse:
 def view(service: Service, request: Any, tenant: str, action: str, name: str) -> JsonResponse:
     Note.objects.exists()  # as a check of the login would
     if service.mode != "caller":
-        return write_atomically(service, action, name)
+        return (write_atomically if service.mode == "own" else write)(service, action, name)
     with service.cluster.transaction(timeout=60):
         service.cluster.map("notes")[name] = True  # so that it commits in two phases
         return write(service, action, name)
@@ -113,11 +112,12 @@ def view(service: Service, request: Any, tenant: str, action: str, name: str) ->
 
 async def async_view(service: Service, request: Any, tenant: str, action: str, name: str) -> JsonResponse:
     await Note.objects.aexists()
-    if service.mode == "own":
-        return await sync_to_async(write_atomically)(service, action, name)
+    if service.mode != "caller":
+        return await sync_to_async(write_atomically if service.mode == "own" else write)(
+            service, action, name
+        )
     async with service.cluster.transaction(timeout=60):
-        if service.mode == "caller":
-            service.cluster.map("notes")[name] = True
+        service.cluster.map("notes")[name] = True
         return await sync_to_async(write)(service, action, name)
 
 
