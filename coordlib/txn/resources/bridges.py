@@ -1,16 +1,20 @@
 """
 The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
 
-Its blocking methods work only inside SQLAlchemy's `greenlet_spawn`, where they wait without blocking the event loop.
+The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event loop.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
+from coordlib import fork
+from coordlib.ops.pool import start_thread
 from coordlib.txn.resources.common import Flow, Rows, missing_driver
 
 try:
@@ -22,7 +26,12 @@ from sqlalchemy.engine import Engine
 
 from coordlib.txn.resources.postgresql import DriverConnection, PostgreSQL, PostgreSQLBranch
 from coordlib.txn.resources.psycopg_internals import PsycopgConnection
-from coordlib.txn.resources.sqlalchemy_internals import asyncpg_fileno, await_only, begin_asyncpg
+from coordlib.txn.resources.sqlalchemy_internals import (
+    asyncpg_fileno,
+    await_only,
+    begin_asyncpg,
+    greenlet_spawn,
+)
 
 __all__ = ["BridgedPostgreSQL"]
 
@@ -30,10 +39,10 @@ T = TypeVar("T")
 
 
 class BridgedPostgreSQL(PostgreSQL):
-    """The adapter for the blocking side of an `AsyncEngine`. It keeps no idle connections, because each belongs to a loop."""
+    """The adapter for the blocking side of an `AsyncEngine`."""
 
     def __init__(self, name: str, engine: Engine, **options: Any) -> None:
-        super().__init__(name, idle_max=0, **options)
+        super().__init__(name, **options)
         self._engine = engine
 
     def run(self, flow: Flow[T]) -> T:
@@ -72,14 +81,61 @@ class BridgedPostgreSQL(PostgreSQL):
             return _AsyncpgConnection(adapted)
         return PsycopgConnection(adapted.driver_connection, is_guarded=False)
 
-    def _dial(self) -> DriverConnection:
-        # The connections of the engine's own pool belong to the application's event loop.
+    def close(self) -> None:
+        start_thread(
+            super().close, "coordlib-io"
+        ).result()  # the caller's thread may be running an event loop
+
+    def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+        work = partial(super()._run_on_own, flow)
+        if asyncio._get_running_loop() is None:
+            return work()
+        return await_only(asyncio.wrap_future(start_thread(work, "coordlib-io")))
+
+    def _dial(self) -> Any:
+        loop = asyncio.new_event_loop()
         try:
-            pooled = self._engine.pool.recreate().connect()
+            # The connections of the engine's own pool belong to the application's event loop.
+            pooled = loop.run_until_complete(greenlet_spawn(self._engine.pool.recreate().connect))
         except Exception as error:
+            loop.close()
             raise psycopg.OperationalError(f"cannot connect to {self.name!r}: {error!r}") from error
         pooled.detach()
-        return self._wrap(pooled.dbapi_connection)
+        return _OwnConnection(self._wrap(pooled.dbapi_connection), loop, self.run)
+
+
+class _OwnConnection:
+    """
+    A connection for finishing and recovery. It has an event loop to itself, so any thread can use it as a blocking connection.
+
+    Its other attributes are those of the `DriverConnection` inside.
+    """
+
+    def __init__(
+        self, inner: DriverConnection, loop: asyncio.AbstractEventLoop, run: Callable[[Flow[Any]], Any]
+    ) -> None:
+        self._inner = inner
+        self._loop = loop
+        self._run = run
+        fork.keep(self)  # a forked child shares its socket and its selector
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def execute(self, sql: str) -> Flow[Any]:
+        return self._in_loop(self._inner.execute(sql))
+
+    def commit(self) -> Flow[Any]:
+        return self._in_loop(self._inner.commit())
+
+    def _in_loop(self, flow: Flow[Any]) -> Flow[Any]:
+        return (yield self._loop.run_until_complete(greenlet_spawn(self._run, flow)))
+
+    def close(self) -> None:
+        if not self._loop.is_closed():
+            self._inner.close()
+            self._loop.run_until_complete(asyncio.sleep(0))  # asyncpg closes its socket in a callback
+            self._loop.close()
 
 
 class _AsyncpgConnection:

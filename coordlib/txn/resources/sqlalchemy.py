@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import copy_context
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.ops.parallel import Stages
@@ -40,8 +40,6 @@ if TYPE_CHECKING:  # it needs greenlet, which blocking applications may lack
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 __all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemyBranch"]
-
-T = TypeVar("T")
 
 _SESSION_OPTIONS: Final[dict[str, Any]] = {
     "expire_on_commit": False,
@@ -94,10 +92,6 @@ class _EngineResource(ResourceBase):
         """Call the engine's `creator`, and raise `TimeoutError` if it takes longer than `connect_timeout`."""
         raise NotImplementedError
 
-    def _call(self, method: Callable[..., T], *arguments: object) -> T:
-        """Call a method of the adapter that opens connections of its own."""
-        return method(*arguments)
-
     # -- the resource
 
     def attach(self, find_transaction: Callable[[], CurrentTransaction | None], _: object) -> None:
@@ -124,10 +118,10 @@ class _EngineResource(ResourceBase):
         )
 
     def prepared(self) -> list[PreparedBranch]:
-        return list(self._call(self._adapter.prepared))
+        return list(self._adapter.prepared())
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        finish: Finish = self._call(self._adapter.finish, branch, commit)
+        finish: Finish = self._adapter.finish(branch, commit)
         return finish
 
     # -- the engine's connections
@@ -257,15 +251,15 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
 
 class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
     """
-    Like `SQLAlchemy`, but for an `AsyncEngine`. Recovery connects as the engine does, in an event loop of its own.
+    Like `SQLAlchemy`, but for an `AsyncEngine`. It opens its own connections as the engine does, in other event loops.
 
     Args:
         engine: For `postgresql+psycopg` or `postgresql+asyncpg`. psycopg must be installed for both.
-        options: As for `PostgreSQL`: `is_durable`.
+        options: As for `PostgreSQL`: `is_durable` and `idle_max`.
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
-    _OPTIONS = {"is_durable"}
+    _OPTIONS = {"is_durable", "idle_max"}
 
     def __init__(
         self, name: str, engine: AsyncEngine, *, connect_timeout: int = CONNECT_S, **options: Any
@@ -284,9 +278,6 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
 
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
         return await_only(asyncio.wait_for(greenlet_spawn(creator), self._connect_timeout))
-
-    def _call(self, method: Callable[..., T], *arguments: object) -> T:
-        return asyncio.run(greenlet_spawn(method, *arguments))
 
     def resolve(self, target: object) -> object:
         """Like `SQLAlchemy.resolve`, but for an `async_scoped_session`."""

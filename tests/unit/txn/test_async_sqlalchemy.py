@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from contextvars import Context
 from typing import Any, assert_type
 
@@ -43,8 +44,9 @@ def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
 
     async def main(scenario: Scenario, options: dict[str, Any]) -> None:
         engine = create_async_engine(postgres.url.replace("psycopg", request.param), **options)
-        async with AsyncCluster.local() as cluster:
-            await scenario(cluster, await cluster.resource(AsyncSQLAlchemy("rows", engine, is_durable=False)))
+        with closing(AsyncSQLAlchemy("rows", engine, is_durable=False)) as rows:
+            async with AsyncCluster.local() as cluster:
+                await scenario(cluster, await cluster.resource(rows))
         assert engine.pool.checkedout() == 0  # type: ignore[attr-defined]
         await engine.dispose()
 
@@ -217,6 +219,7 @@ def test_a_prepared_branch_outlives_its_connection(run: Run, finisher: str) -> N
             await branch.acommit()
         except psycopg.OperationalError:  # the driver notices it only now
             await branch.acommit()
+        rows.close()
 
     assert run(scenario) == ["a"]
 

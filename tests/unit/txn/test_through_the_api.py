@@ -288,6 +288,7 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
             await asyncio.to_thread(go_on)
             await own.execute(c)
             await own.commit()
+        orm.close()
         await engine.dispose()
 
     if "async" in driver:

@@ -165,6 +165,7 @@ async def start_async_fastapi(service: Service, driver: str, scope: Any) -> None
     service.stack.push_async_callback(engine.dispose)
     if service.mode != "own":
         resource = await cluster.resource(AsyncSQLAlchemy("notes", engine, is_durable=False))
+        service.stack.callback(resource.close)
     await service.stack.enter_async_context(cluster)
 
     async def open_session(tenant: str) -> AsyncIterator[AsyncSession]:
