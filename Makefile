@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo shop shop-faults test test-slow versions lint docs bench simulate mutants conditions kill9 bank duplicates nemesis powercuts clean
+.PHONY: demo shop shop-faults test test-slow versions lint docs bench simulate simulate-http mutants conditions kill9 bank duplicates nemesis powercuts database-crashes clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -75,6 +75,10 @@ TWICE ?= 40
 simulate: $(STAMP)
 	$(PY) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
+# Transactions over HTTP, with whole applications in the simulator. A seed takes about a second.
+simulate-http: $(STAMP)
+	$(PY) -m tests.simulation.web_services --seeds $(SEEDS)
+
 # Do the tests find planted bugs? See docs/internals/contributing.md.
 mutants: $(STAMP)
 	$(PY) -m tests.mutants $(ARGS)
@@ -103,6 +107,11 @@ bank: $(STAMP)
 # Orders in the shop, while its processes are killed, and its requests are lost, doubled and delayed. Needs installed PostgreSQL.
 shop-faults: $(STAMP)
 	$(PY) -m tests.faults.rig --minutes $(MINUTES) --workload shop
+
+# PostgreSQL and MariaDB are killed during PREPARE and COMMIT, and frozen, under every driver. No outcome may be false.
+CRASHES ?= 200
+database-crashes: $(STAMP)
+	$(PY) -m tests.faults.databases --crashes $(CRASHES) $(ARGS)
 
 # Cut the power of a real file system under the log. Needs root.
 CUTS ?= 1000

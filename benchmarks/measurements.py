@@ -176,7 +176,7 @@ def _imports(stage: Stage) -> list[Side]:
     return [_script(source), _script("import zmq, cbor2")]
 
 
-def _transfers(threads: int, stage: Stage) -> list[Side]:
+def _transfers(threads: int, stage: Stage, *, has_etcd: bool = False) -> list[Side]:
     # Justification: only these workers should load psycopg.
     from benchmarks.transfers import ByHand, InTransaction, create_accounts
 
@@ -186,7 +186,8 @@ def _transfers(threads: int, stage: Stage) -> list[Side]:
     for dsn in dsns:
         create_accounts(dsn)
     address = CoordlibServers(stage).address
-    workers = stage.workers(partial(InTransaction, address, dsns), partial(ByHand, dsns, threads))
+    etcd = EtcdServers(stage).address if has_etcd else None
+    workers = stage.workers(partial(InTransaction, address, dsns), partial(ByHand, dsns, threads, etcd))
     load = (loads.in_loop, "transfer") if threads == 1 else (loads.in_threads, "transfer", threads)
     return [partial(worker.call, *load) for worker in workers]
 
@@ -235,6 +236,12 @@ MEASUREMENTS: Final = {
     "failover": Measurement(["From kill -9 of the leader to the next put"], _failover, 0),
     "script": Measurement(["A script that takes one lock"], _scripts, 0.7),
     "imports": Measurement(["That script, and importing zmq and cbor2"], _imports, 0.7, peer="imports"),
+    "transfer-etcd": Measurement(
+        ["Two PostgreSQL, with a replicated decision"], partial(_transfers, 1, has_etcd=True)
+    ),
+    "transfers-etcd": Measurement(
+        ["Two PostgreSQL, replicated decision, 8 threads"], partial(_transfers, 8, has_etcd=True), unit="/s"
+    ),
     "transfer": Measurement(["Transaction over two PostgreSQL"], partial(_transfers, 1), peer="by hand"),
     "transfers": Measurement(
         ["Transactions over two PostgreSQL, 8 threads"], partial(_transfers, 8), unit="/s", peer="by hand"

@@ -9,6 +9,7 @@ from typing import Any, Final
 import psycopg
 
 import coordlib
+from benchmarks.clients import Etcd
 from coordlib.txn.resources import PostgreSQL
 
 __all__ = ["ByHand", "InTransaction", "create_accounts"]
@@ -43,10 +44,13 @@ class ByHand:
     """
     Two open connections for each thread. Both branches prepare at the same time, and then commit at the same time.
 
-    No decision is logged, so nobody finishes the prepared branches if such a program dies.
+    Args:
+        etcd: The address of the etcd server that stores each decision between the two phases. Without one, the prepared
+            branches could not be finished if such a program died.
     """
 
-    def __init__(self, dsns: list[str], threads: int) -> None:
+    def __init__(self, dsns: list[str], threads: int, etcd: str | None) -> None:
+        self._etcd = None if etcd is None else Etcd(etcd)
         self._pairs = [[psycopg.connect(dsn) for dsn in dsns] for _ in range(threads)]
         self._helpers = [ThreadPoolExecutor(1) for _ in range(threads)]
         self._xids = count()
@@ -61,3 +65,5 @@ class ByHand:
             other = self._helpers[thread].submit(getattr(second, phase))
             getattr(first, phase)()
             other.result()
+            if phase == "tpc_prepare" and self._etcd is not None:
+                self._etcd.put(number)

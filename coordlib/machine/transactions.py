@@ -348,6 +348,11 @@ class Transactions(Kind):
         is_alive = self.context.is_alive(int.from_bytes(gtid[6:14]))
         return *outcome[:3], is_alive, self.now_ms, outcome.pending, notes
 
+    @query(70)
+    def is_alive(self, session: Uint) -> Reply:
+        """Reply: whether the session is still open."""
+        return (self.context.is_alive(session),)
+
     @query(65)
     def listing(
         self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False

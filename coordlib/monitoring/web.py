@@ -68,7 +68,7 @@ def make_application(
     read_only: bool,
 ) -> Starlette:
     """See `Cluster.asgi`."""
-    if node.observer_settings is None:
+    if node.observer_settings is None or node.observer_settings.transport == "simulated":
         raise UsageError("a simulated cluster has no status page")
     if token is None:
         token = os.environ.get("COORDLIB_HTTP_TOKEN", "").strip() or None

@@ -79,7 +79,7 @@ class BranchUnknown(Exception):
 
 
 class BranchHeuristic(Exception):
-    """Somebody ended a prepared branch by hand, against the decision. `finish` says how."""
+    """A prepared branch was ended against the decision, or has vanished without proof. `finish` says which."""
 
     def __init__(self, finish: Finish, message: str) -> None:
         super().__init__(message)
@@ -165,7 +165,7 @@ class Branch(Protocol):
     stage may wait only for the answer to the one before it. None: call the method itself.
 
     A branch on a connection of the application may have `abandon()`, which must neither block nor raise. It is called before
-    the branch is left to the background. The application goes on then, so the branch must no longer share the connection.
+    the branch is left to the background. The application then continues, so the branch must no longer share the connection.
 
     If its database can read from a snapshot, it must have `has_snapshot() -> bool`: whether later reads may miss what others
     have committed by now. A lock that is taken then is a conflict. After True the branch need not be able to commit.
@@ -200,7 +200,7 @@ class Branch(Protocol):
         Commit the prepared branch. Idempotent. Called only after a vote of YES.
 
         Raises:
-            BranchHeuristic: Somebody ended it by hand, against the decision.
+            BranchHeuristic: It was ended against the decision, or has vanished without proof.
             Exception: The resource cannot be reached. Recovery finishes the branch.
         """
 

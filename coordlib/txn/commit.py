@@ -151,15 +151,15 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
     Commit an ACTIVE transaction everywhere or nowhere.
 
     When this returns, the transaction is committed for good. Each participant has also finished, unless it was unreachable
-    for `GRACE_MS`, in which case recovery finishes it later.
+    for `GRACE_MS`, in which case it is listed in `tx.unfinished` and recovery finishes it later.
 
     Raises:
         TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost", "quota",
             "resolved" (recovery aborted it first), "doomed" or "no-quorum".
         TransactionConflict: As above: a value that it had read was changed. Retryable.
         TransactionOutcomeUnknown: It has committed or aborted, but no reply came in time.
-        HeuristicOutcome: It is committed, but somebody had rolled back some of its branches by hand.
-        VoteMissing: It was aborted, but a callee may have committed by itself.
+        HeuristicOutcome: It is committed, but some of its branches had been rolled back by hand, or have vanished.
+        VoteMissing: It was aborted, but a callee may have committed independently.
         ResourceNotTwoPhase: It was aborted, because the log would have to decide and a participant cannot prepare.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
@@ -304,7 +304,7 @@ def _commit_directly_gen(
         return CommitResult()
     if vote.is_uncertain:
         leave_to_recovery(tx, context)  # the branch may still have its locks
-        raise _unknown(tx, "the connection was lost while its only branch committed", vote.error)
+        raise _unknown(tx, "its only participant did not confirm the commit", vote.error)
     tx.become(State.ABORTED)
     yield from _rollback_gen(tx, context, () if participant.is_remote else tx.participants)
     raise _aborted(tx, "vote-no", f"its only branch could not commit: {vote.error}", vote.error)
@@ -444,7 +444,7 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     When this returns, each has finished or is left to `context.finish_later`.
 
     Raises:
-        HeuristicOutcome: Somebody had rolled back some branches by hand. All others finish.
+        HeuristicOutcome: Some branches had been rolled back by hand, or have vanished. All others finish.
     """
     invariant(tx.state is State.COMMITTED, "cannot finish: transaction is %s", tx.state)
     waiting: list[Participant] = [participant for participant in tx.participants if participant.prepared]
@@ -457,10 +457,13 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
                 break
             if waiting:
                 yield Pause(RETRY_SECONDS)
+    except CoordError:
+        pass  # this process has lost the cluster, which changes nothing about the outcome
     except BaseException:
         context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
         raise
     if waiting:
+        tx.unfinished = tuple(participant.label for participant in waiting)
         context.count("left_to_recovery")
         context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
     else:
@@ -552,9 +555,12 @@ def _report_heuristics_gen(
         ]
     )
     outcome = "committed" if is_committed else "aborted"
+    if any(finish is Finish.HAZARD for _, finish in heuristics):
+        problem = "vanished, and it is not known how they ended: check their data"
+    else:
+        problem = "ended the other way, by hand or through a restore: repair their data"
     raise HeuristicOutcome(
-        f"transaction {text_of(tx.gtid)} is {outcome}, but somebody ended {len(heuristics)} of its branches the other "
-        "way: repair their data by hand",
+        f"transaction {text_of(tx.gtid)} is {outcome}, but {len(heuristics)} of its branches have {problem}",
         gtid=tx.gtid,
         branches=[bqual.hex() for bqual, _ in heuristics],
     )
@@ -568,7 +574,7 @@ def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
         tx.become(State.UNKNOWN)
     if tx.state is State.UNKNOWN and tx.participants and not any(each.prepared for each in tx.participants):
         # The log knows nothing of this transaction and would call it aborted for good. Roll back the local branch, which
-        # does nothing if it has committed. A service rolls back by itself when the transaction times out.
+        # does nothing if it has committed. A service rolls back automatically when the transaction times out.
         local = tuple(participant for participant in tx.participants if not participant.is_remote)
         context.finish_later(Unfinished(tx.gtid, False, local, is_one_phase=True))
         return

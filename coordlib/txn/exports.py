@@ -26,7 +26,7 @@ from coordlib.errors import AuthenticationError
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import Do, Request, StepResult, Success
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import resource_tag
+from coordlib.txn.gtid import BranchName, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import FinishResult, PrepareResult
 from coordlib.txn.service import RemoteParticipant, ServiceReply
@@ -142,7 +142,7 @@ class Callee(RemoteParticipant):
 
 
 class _Listeners:
-    """The resource of all `Listener` branches. It keeps nothing, so a sweep forgets those of a dead process."""
+    """The resource of all `Listener` branches. It stores nothing."""
 
     name = "coordlib.listeners"
     tag = resource_tag(name)
@@ -158,17 +158,28 @@ LISTENERS: Final = _Listeners()
 
 
 class Listener:
-    """An empty branch that votes YES. With it, a callee that has hooks or locks hears the outcome even if it wrote nothing."""
+    """
+    An empty branch that votes YES, so that a callee with hooks or locks receives the outcome even if it wrote nothing.
+
+    It exists only in the callee's memory. Its bqual contains the callee's session, and once that has ended any process may
+    make the log forget it: see `recovery.sweep_gen`.
+    """
 
     resource = LISTENERS
 
-    def __init__(self, bqual: bytes) -> None:
-        self.bqual = bqual
+    def __init__(self, bqual: bytes, session: int) -> None:
+        name = BranchName.unpack(bqual)
+        assert name is not None
+        self.bqual = name._replace(evidence=session.to_bytes(8)).pack()
+
+    @staticmethod
+    def session_of(bqual: bytes) -> int:
+        return int.from_bytes(bqual[-8:])
 
     def prepare(self) -> Vote:
         return Vote.YES
 
     def commit(self) -> None:
-        """There is nothing to end."""
+        """There is nothing to finish."""
 
     commit_one_phase = rollback = commit

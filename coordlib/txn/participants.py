@@ -70,6 +70,10 @@ class Participant(Protocol):
     """
 
     @property
+    def label(self) -> str:
+        """A description for messages, such as "resource 'orders'"."""
+
+    @property
     def is_remote(self) -> bool: ...
 
     @property
@@ -117,7 +121,7 @@ def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | N
 
 
 def abandon_branches(participants: Sequence[Participant]) -> None:
-    """The background will end these, and the application goes on: see `abandon` of `Branch`."""
+    """Hand these over to the background, because the application continues. See `abandon` of `Branch`."""
     for participant in participants:
         if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "abandon"):
             participant.branch.abandon()
@@ -170,6 +174,10 @@ class LocalParticipant:
         self.node = node
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
+
+    @property
+    def label(self) -> str:
+        return f"resource {self.branch.resource.name!r}"
 
     def prepare(self, deadline_ms: int) -> Do:
         self._was_asked_to_prepare = True

@@ -4,7 +4,7 @@ Recovery never guesses the outcome of a branch in doubt. It asks the log. If not
 the branch waits. If the initiator is dead or the deadline has passed, recovery sends RESOLVE, which aborts the transaction so
 that a later DECIDE fails.
 
-A callee's branch commits only if the decision lists it. The initiator never heard of any other.
+A callee's branch commits only if the decision lists it. The initiator never received the vote of any other.
 
 What must not live here: the schedule (an agent in `coordlib.api` has it), and any clock.
 """
@@ -23,7 +23,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
-from coordlib.txn.exports import Callee
+from coordlib.txn.exports import LISTENERS, Callee, Listener
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_JOINED, ALL_LISTED, ALL_OUTCOMES
@@ -35,6 +35,7 @@ __all__ = [
     "Recovered",
     "Recovery",
     "complete_gen",
+    "is_listening_gen",
     "outcome_gen",
     "pending_gen",
     "recover_gen",
@@ -45,11 +46,14 @@ __all__ = [
 SHARD_LAG_MS_MAX: Final = 1000
 """A shard that is behind by less only allows a transaction a little more time."""
 
+HANG_MS: Final = 2000
+"""A sweep skips the remaining branches of a resource that takes this long to fail."""
+
 TELL_MS: Final = 2000
 PAUSE_SECONDS: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 5.0
 ATTEMPTS_MAX: Final = 24
-"""About 90 seconds. Afterwards services ask by themselves, and searches of the resources find the rest."""
+"""About 90 seconds. After that, services ask for the outcome and searches of the resources find the rest."""
 
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
@@ -94,7 +98,7 @@ class Recovery(Protocol):
     def count(self, name: str, number: int = 1) -> None: ...
 
 
-def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards) -> OpGen[Any]:
+def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[Any]:
     reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms, to=to)
     return commands.decode_reply(reply)
 
@@ -118,7 +122,7 @@ def outcome_gen(
     gtid: bytes, bqual: bytes, recovery: Recovery, *, deadline_ms: int | None = None
 ) -> OpGen[tuple[bool | None, str]]:
     """
-    Find out whether a transaction is committed. Aborts it if nobody alive can commit it.
+    Find out whether a transaction is committed. Aborts it if no living process can commit it.
 
     Returns (True or False, ""), or (None, reason) if the outcome is not known now.
 
@@ -164,6 +168,13 @@ def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
         RequestKind.QUERY, body, recovery, to=ALL_OUTCOMES
     )
     return {bqual for _, _, bqual in pending} if status == TxStatus.COMMITTED else None
+
+
+def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
+    """Return True if the session of a `Listener` is still open. In that case no sweep has removed it from a decision."""
+    body = Transactions.is_alive.encode(Listener.session_of(bqual))
+    (is_alive,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=0)
+    return bool(is_alive)
 
 
 def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
@@ -221,10 +232,11 @@ def sweep_gen(
     resources: Mapping[str, Resource], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[frozenset[tuple[bytes, bytes]]]:
     """
-    Make the log forget finished branches whose initiator died before it reported them.
+    Make the log forget finished branches that their initiator has not reported, and the listeners of dead callees.
 
-    Returns the branches that are pending in these resources. Pass them as `seen` the next time: only a branch that was
-    pending then, too, is checked. The others are probably reported soon.
+    Returns the branches that are still pending. Pass them as `seen` the next time. Only a branch that was pending in both
+    sweeps is checked, because the others are likely to be reported soon. A database that hangs is tried only once in each
+    sweep, so that it does not hold up the others.
 
     Args:
         resources: This process's resources by name.
@@ -234,6 +246,7 @@ def sweep_gen(
     Raises:
         CoordError: The cluster cannot be reached now.
     """
+    reachable = {**resources, LISTENERS.name: LISTENERS}
     pending: list[tuple[bytes, bytes, Resource]] = []
     after: bytes | None = None
     is_more = True
@@ -243,18 +256,23 @@ def sweep_gen(
         for gtid, _, _, _, branches in rows:
             after = gtid
             for name, where, bqual in branches:
-                resource = resources.get(name)
+                resource = reachable.get(name)
                 if resource is not None and _can_tell(resource, bqual, where == node):
                     pending.append((gtid, bqual, resource))
     for gtid, bqual, resource in pending:
-        if (gtid, bqual) not in seen or recovery.is_live(gtid):
+        if (gtid, bqual) not in seen or recovery.is_live(gtid) or resource.name not in reachable:
             continue
+        if resource is LISTENERS and (yield from is_listening_gen(bqual, recovery)):
+            continue  # the callee is only slow, and needs the record to call the right hooks
         # A pending branch is always decided as committed, and `finish` is idempotent.
         branch = PreparedBranch(gtid, bqual, "pending")
+        began_ms = recovery.clock()
         try:
             finish = yield Do(partial(resource.finish, branch, True))
         except Exception:
             recovery.count("retries")  # it stays pending, and the next sweep tries again
+            if recovery.clock() - began_ms >= HANG_MS:
+                del reachable[resource.name]
             continue
         if finish in (Finish.DONE, Finish.ALREADY):
             recovery.count("swept")
@@ -262,7 +280,7 @@ def sweep_gen(
         else:
             yield from heuristic_gen(gtid, bqual, finish, recovery)
     found = frozenset((gtid, bqual) for gtid, bqual, _ in pending)
-    yield from _sweep_pins_gen(resources, node, found, recovery)
+    yield from _sweep_pins_gen(reachable, node, found, recovery)
     return found
 
 
@@ -274,24 +292,37 @@ def _can_tell(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool
 def _sweep_pins_gen(
     resources: Mapping[str, Resource], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[None]:
-    """Forget branches that pin a lock and are no longer prepared, unless they are `pending` in a decision of the log."""
+    """Forget the branches that pin a lock although they have finished, unless they are `pending` in a decision."""
     body = Locks.pinning.encode(list(resources))
     (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
+    unreachable: set[str] = set()
     for gtid, name, where, bqual in rows:
         resource = resources[name]
-        if (
-            (gtid, bqual) in pending
-            or recovery.is_live(gtid)
-            or not _can_tell(resource, bqual, where == node)
-        ):
+        if (gtid, bqual) in pending or recovery.is_live(gtid) or name in unreachable:
             continue
-        try:
-            prepared: list[PreparedBranch] = yield Do(resource.prepared)
-        except Exception:
-            recovery.count("retries")
+        if resource is LISTENERS:
+            has_finished = yield from _is_abandoned_gen(gtid, bqual, recovery)
+        elif _can_tell(resource, bqual, where == node):
+            try:
+                prepared: list[PreparedBranch] = yield Do(resource.prepared)
+            except Exception:
+                recovery.count("retries")
+                unreachable.add(name)
+                continue
+            has_finished = not any((branch.gtid, branch.bqual) == (gtid, bqual) for branch in prepared)
+        else:
             continue
-        if not any((branch.gtid, branch.bqual) == (gtid, bqual) for branch in prepared):
+        if has_finished:
             recovery.forget([(gtid, bqual)])
+
+
+def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
+    """Return True if a listener's transaction has been decided without it. Until then, its locks must stay pinned."""
+    name = BranchName.unpack(bqual)
+    is_committed, _ = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=name and name.deadline_ms)
+    if is_committed:
+        return bqual not in ((yield from pending_gen(gtid, recovery)) or ())
+    return is_committed is not None
 
 
 def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
@@ -329,7 +360,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
                 participants = yield from _tell_gen(gtid, participants, bool(is_committed), recovery)
-                # A callee asks by itself. If it has died, another of its processes finishes its branches.
+                # A callee asks for the outcome. If it has died, another of its processes finishes its branches.
                 participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
                 return True

@@ -37,7 +37,7 @@ from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
 from coordlib.txn.participants import LocalParticipant, Participant, check_can_prepare, finish_all_gen
-from coordlib.txn.recovery import Recovery, heuristic_gen, outcome_gen, pending_gen
+from coordlib.txn.recovery import Recovery, heuristic_gen, is_listening_gen, outcome_gen, pending_gen
 from coordlib.txn.service import (
     EXECUTION_MIN,
     ErrorReport,
@@ -176,8 +176,9 @@ class ServiceBranches:
         self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
 
     def is_live(self, gtid: bytes) -> bool:
-        """Whether the transaction has a live branch here. If so, recovery leaves its database branches alone."""
-        return any(key[0] == gtid for key in self.live.copy())  # without the lock: the node thread asks, too
+        """Return True if a branch here is still waiting for this transaction's outcome, so that recovery can skip it."""
+        # The lock is not taken, because the node thread also calls this.
+        return any(branch.gtid == gtid and branch.decision is None for branch in self.live.copy().values())
 
     def prepared(self) -> set[bytes]:
         """Gtids of the branches that wait for an outcome."""
@@ -407,19 +408,20 @@ class ServiceBranches:
         """
         End a branch of a committed transaction that the log does not wait for.
 
-        Either the initiator never heard of it, or recovery in another process has committed it. A rollback is right in the
-        first case, and tells of the second. Services and callees down the chain find out by themselves.
+        Either the initiator never received its vote, or recovery in another process has committed it. A rollback is right in
+        the first case, and reveals the second. Services and callees further down the chain find out independently.
         """
-        branch.participants = [
-            each
-            for each in branch.participants
-            if isinstance(each, LocalParticipant) and each.branch.resource is not LISTENERS
-        ]
+        local = [each for each in branch.participants if isinstance(each, LocalParticipant)]
+        listeners = {each.branch.bqual for each in local if each.branch.resource is LISTENERS}
+        was_never_listed = bool(listeners) and (yield from is_listening_gen(min(listeners), self._recovery))
+        branch.participants = list(local)
         waiting, finished, heuristics = yield from self._tell_gen(branch, False)
+        branch.participants = waiting
         if not waiting:
             was_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
+            is_known = was_committed or was_never_listed or not listeners.issuperset(finished)
             self._end(branch, was_committed, _ENDED)
-            yield from _report_gen(branch, was_committed if was_committed or finished else None)
+            yield from _report_gen(branch, was_committed if is_known else None)
 
     def _tell_gen(
         self, branch: ServiceBranch, commit: bool

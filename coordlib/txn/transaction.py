@@ -12,7 +12,7 @@
       └──all rolled back──▶ ENDED
     ACTIVE ──commit, one branch and nothing else──▶ ONE_PHASE ──▶ COMMITTED, ABORTED or UNKNOWN
 
-The invariants T1 to T10 of transactions are in docs/internals/transaction-protocol.md.
+The invariants T1 to T12 of transactions are in docs/internals/transaction-protocol.md.
 
 What must not live here: the protocol steps (`commit`, `service_branches`, `recovery`).
 """
@@ -102,9 +102,10 @@ class Work(ABC):
         calls_in_progress: A marker for each service that is being called, because such calls must not overlap.
         doomed: The reason why it cannot commit, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
-        is_exported: Whether callees may have branches that it has not heard of, which rules out a direct commit.
+        is_exported: Whether callees may have branches that it does not know of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for its branches.
         has_orm: Whether an ORM has taken part, whose objects a rollback does not restore.
+        unfinished: The labels of the participants that its commit could not finish in time.
         notes: The application's own data.
     """
 
@@ -119,6 +120,7 @@ class Work(ABC):
         self.calls_in_progress: dict[str, object] = {}
         self.doomed = self.missing_vote = ""
         self.is_exported = self.has_pins = self.has_orm = False
+        self.unfinished: tuple[str, ...] = ()
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
 

@@ -121,11 +121,12 @@ def test_the_watchdog_shuts_down_only_the_watched_socket(platform: str, tmp_path
     """There, sockets have no inode."""
     code = """
 import socket
-from coordlib import system
 from coordlib.txn.resources import watchdog
 with socket.create_server(("127.0.0.1", 0)) as server:
     first, second = (socket.create_connection(server.getsockname()) for _ in range(2))
-    watchdog._shut_down(watchdog._Watched(second.fileno(), system.identify_socket(first.fileno()), 0))
+    watched = watchdog._Socket(first.fileno())
+    watched._descriptor = second.fileno()  # as if the number had been reused
+    watched.expire()
     watchdog.Watchdog().watch(first.fileno(), 0)
     print(first.recv(1), second.send(b"x"))
 """

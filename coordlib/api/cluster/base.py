@@ -139,6 +139,8 @@ class ClusterBase:
         self._member_settings = settings
         title = f"{name!r}, member {node!r}" if node else f"{name!r}, member"
         self._node = _member_node(settings, 0, check_count(shards), isolation, title, settings.data_dir or "")
+        # A dead callee may have used no database, in which case no other process has a reason to free its locks.
+        self._node.registrar.declare(Registration("recovery", partial(_start_recovery, self._node)))
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._node.name}>"
@@ -343,6 +345,10 @@ class ClusterBase:
         stats = {**each[0], "transactions_here": self._coordinator.agent.stats()}
         stats["stuck_consumers"] = self._node.component(Stalls).stats()
         return {**stats, "shards": each} if len(each) > 1 else stats
+
+
+def _start_recovery(node: ClusterNode) -> None:
+    node.component(Coordinator).agent.start()
 
 
 def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:

@@ -570,8 +570,8 @@ class Cluster(ClusterBase):
             options: timeout, read_only, propagation: see `coordlib.types.TransactionOptions`.
 
         The end of the block raises as `coordlib.txn.commit.commit_gen` does: TransactionAborted, its subclass
-        TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. Also CommitTimeout: it is committed, but a sequential
-        map of this process cannot show it yet.
+        TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. If a participant cannot be reached after the
+        decision, the block ends normally, and `Transaction.unfinished` names it.
         """
         return new_transaction(Transaction, self._node, Options.of(**options))
 

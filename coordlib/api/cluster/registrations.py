@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -18,6 +17,7 @@ from typing import Final
 from coordlib.api.core.base import NodeDriver
 from coordlib.backoff import backoff
 from coordlib.errors import StorageFailed, UsageError
+from coordlib.ops.pool import join
 
 __all__ = ["Registrar", "Registration"]
 
@@ -53,6 +53,7 @@ class Registrar:
         self._logged_errors: dict[Registration, str] = {}
         self._is_hosting = False
         self._driver: NodeDriver | None = None
+        self._retrying: tuple[threading.Thread, threading.Event] | None = None  # the event stops the thread
         self._lock = threading.RLock()  # never held during I/O
         self._attempt_lock = threading.RLock()  # one attempt at a time, so that none is made twice
 
@@ -70,6 +71,10 @@ class Registrar:
     def detach(self) -> None:
         """Stop retrying, because the driver is stopping."""
         self._driver = None
+        if self._retrying is not None:
+            thread, stopping = self._retrying
+            stopping.set()
+            join(thread, RETRY_SECONDS)
 
     def declare(self, registration: Registration) -> None:
         """
@@ -148,15 +153,18 @@ class Registrar:
                 self._start_retrying(driver)
 
     def _start_retrying(self, driver: NodeDriver) -> None:
-        threading.Thread(
-            target=self._retry, args=(driver,), name="coordlib-registrations", daemon=True
-        ).start()
+        stopping = threading.Event()
+        thread = threading.Thread(
+            target=self._retry, args=(driver, stopping), name="coordlib-registrations", daemon=True
+        )
+        self._retrying = thread, stopping
+        thread.start()
 
-    def _retry(self, driver: NodeDriver) -> None:
+    def _retry(self, driver: NodeDriver, stopping: threading.Event) -> None:
         attempts = 0
         while self._pending:
-            time.sleep(backoff(attempts, RETRY_SECONDS, RETRY_SECONDS_MAX))
-            if driver is not self._driver or driver.start_error:
+            stopping.wait(backoff(attempts, RETRY_SECONDS, RETRY_SECONDS_MAX))
+            if stopping.is_set() or driver is not self._driver or driver.start_error:
                 return
             if driver.view.session_id:
                 self.register_pending()

@@ -1,11 +1,12 @@
 """
 The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
 
-The agent's thread starts when it is first needed. Once a second it hands the work that is due to a pool, so that a database
-that hangs does not delay anything else. The work itself is in `coordlib.txn.recovery`:
+The agent's thread starts when it is first needed. A process with a member always runs it, so that some process always sweeps.
+Once a second it hands the work that is due to a pool, so that a database that hangs does not delay anything else. The work
+itself is in `coordlib.txn.recovery`:
 
 * A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
-* A *sweep* finds branches that the log still waits for although they have finished.
+* A *sweep* finds branches that the log still waits for although they have finished, or their callee has died.
 * The log *forgets* a finished branch when it is told to. Until then, the locks of that branch do not pass on.
 """
 
@@ -21,7 +22,15 @@ from typing import Any, Final
 
 from coordlib.api.core.base import Node
 from coordlib.api.transactions.gtids import GtidSource
-from coordlib.errors import ClusterClosed, CoordError, FatalError, ForkedError, StorageFailed, UsageError
+from coordlib.errors import (
+    ClusterClosed,
+    CoordError,
+    FatalError,
+    ForkedError,
+    NoQuorum,
+    StorageFailed,
+    UsageError,
+)
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.aio import asyncio
 from coordlib.ops.pool import WorkerPool, join
@@ -193,7 +202,7 @@ class RecoveryAgent:
         self._running.discard(gtid)
 
     def is_live(self, gtid: bytes) -> bool:
-        if gtid in self._running or gtid in self._unfinished:
+        if gtid in self._running:
             return True
         return self.service_branches is not None and self.service_branches.is_live(gtid)
 
@@ -314,7 +323,7 @@ class RecoveryAgent:
                 if search.due_ms <= self.clock():
                     search.due_ms = FOREVER_MS  # until this search has ended
                     self.call_later(partial(self._search_and_reschedule, resource))
-            if self.resources and self._sweep_due_ms <= self.clock():
+            if self._sweep_due_ms <= self.clock():
                 self._sweep_due_ms = FOREVER_MS
                 self.call_later(self._sweep_and_reschedule)
             with suppress(queue.Empty):
@@ -332,6 +341,8 @@ class RecoveryAgent:
     def _sweep_and_reschedule(self) -> None:
         try:
             self.sweep()
+        except NoQuorum:
+            pass  # the next sweep tries again, and the outage is logged elsewhere
         finally:
             self._sweep_due_ms = self.clock() + SEARCH_EVERY_MS
 

@@ -84,6 +84,7 @@ class HttpCallee(_Callee):
     The finisher of a request that carries an exported transaction. It prepares the branch and votes.
 
     Args:
+        session: The session to which the outcome will be sent.
         send_vote: Receives the vote, at the end of the block.
         loop: The event loop for the hooks of an `AsyncCluster`.
     """
@@ -93,20 +94,20 @@ class HttpCallee(_Callee):
         node: Node,
         branches: ServiceBranches,
         branch: ServiceBranch,
+        session: int,
         send_vote: Callable[[ServiceReply], None],
         loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         super().__init__(node, branch, ScopeRole.HTTP_CALLEE, is_async=loop is not None)
         self.scope.fail = self.fail
         self._branches = branches
+        self._session = session
         self._send_vote = send_vote
         self._loop = loop
         self._driver = sender(node)
         self._coordinator = node.component(Coordinator)
         self._failure = ""  # why the request has failed; it may still vote read-only if it wrote nothing
         self._is_voting = False
-        if LISTENERS.name not in self._coordinator.agent.resources:
-            self._coordinator.agent.register(LISTENERS)
         branches.add(branch)
 
     def fail(self, why: BaseException | str) -> None:
@@ -128,7 +129,7 @@ class HttpCallee(_Callee):
             raise
         if self._locks.collect() or self.scope.has_outcome_hooks:
             # Locks and hooks wait for the outcome, which only a branch that votes yes is told.
-            self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag)))
+            self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session))
 
     def finish_gen(self) -> OpGen[None]:
         return self._node.measured(self._vote_gen())
@@ -168,5 +169,5 @@ class HttpCallee(_Callee):
 
     def abandon(self) -> None:
         if not self._is_voting:
-            abandon_branches(self._branch.participants)  # the server goes on to its next request
+            abandon_branches(self._branch.participants)  # the server moves on to its next request
             self._branches.give_up(self._branch)

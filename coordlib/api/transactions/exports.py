@@ -227,7 +227,7 @@ class _Request:
     def join(self, is_async: bool) -> HttpCallee:
         branches = self.node.component(Host).service_branches
         loop = asyncio.get_running_loop() if is_async else None
-        return HttpCallee(self.node, branches, self.branch, self._seal_vote, loop)
+        return HttpCallee(self.node, branches, self.branch, self._session, self._seal_vote, loop)
 
     def _seal_vote(self, reply: ServiceReply) -> None:
         payload = reply.payload[:REASON_SIZE_MAX] if isinstance(reply.payload, str) else reply.payload

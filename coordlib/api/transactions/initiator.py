@@ -17,6 +17,7 @@ from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
 from coordlib.config import milliseconds
 from coordlib.errors import (
+    CommitTimeout,
     ConditionFailed,
     CoordError,
     TransactionAborted,
@@ -27,6 +28,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
+from coordlib.txn.gtid import text_of
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
@@ -150,10 +152,20 @@ class TransactionInitiator:
                 raise own_error from own_error.__cause__  # what the ORM's own commit would have raised
             raise
         self.scope.revision = result.revision
+        if record.unfinished:
+            log.warning(
+                "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain invisible "
+                "until recovery has finished them",
+                text_of(record.gtid),
+                " and ".join(record.unfinished),
+                extra={"event": "transaction.unfinished"},
+            )
         # Let this process's sequential maps catch up, so that it reads its own writes.
-        yield from reach_writes_gen(
-            buffer.shard, [write[1] for write in record.change.writes], result.revision
-        )
+        written = [write[1] for write in record.change.writes]
+        try:
+            yield from reach_writes_gen(buffer.shard, written, result.revision)
+        except CommitTimeout as error:  # the caller would take it for an unknown outcome
+            log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
         if self.record.state is State.ACTIVE:

@@ -59,6 +59,15 @@ class _TransactionBase:
         return Revision(self._lifecycle.scope.revision if self._lifecycle.has_begun else 0)
 
     @property
+    def unfinished(self) -> tuple[str, ...]:
+        """
+        Descriptions of the participants that had not confirmed the commit when the block ended. It is normally empty.
+
+        The transaction has committed, but its changes in these participants may remain invisible until recovery finishes them.
+        """
+        return self._lifecycle.scope.work.unfinished if self._lifecycle.has_begun else ()
+
+    @property
     def is_remote(self) -> bool:
         """Whether another application began the transaction, and this process is serving one of its calls."""
         return self._lifecycle.has_begun and self._lifecycle.scope.role is not ScopeRole.INITIATOR

@@ -20,7 +20,7 @@ from typing import Any, Final, Self
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.cluster.node import ClusterNode
-from coordlib.config import Timing
+from coordlib.config import ClientSettings, Timing
 from coordlib.errors import ClusterClosed, ConfigError, CoordError, UsageError
 from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.common.calls import CallHandler
@@ -35,6 +35,7 @@ from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 from coordlib.testing.simulation.threads import Stalled, ThreadScheduler
 from coordlib.testing.simulation.world import World
+from coordlib.wire.keys import generate_secret
 
 __all__ = ["Application", "SimulatedDriver", "Simulation", "SimulationFailed", "Summary", "simulate"]
 
@@ -258,7 +259,14 @@ class _Run(SimulatedDriver):
     def main(self) -> None:
         application = self._application
         application.starts += 1
-        node = self.make_node()
+        # Exported transactions need the cluster's secret. Nothing connects to the endpoint.
+        settings = ClientSettings(
+            cluster="simulated",
+            endpoints=("memory://simulated",),
+            secrets=(generate_secret(bytes),),
+            transport="simulated",
+        )
+        node = self.make_node(observer_settings=settings)
         if inspect.iscoroutinefunction(application._main):
             loop = SimulatedEventLoop(self._scheduler)
             with asyncio.Runner(loop_factory=lambda: loop) as runner:

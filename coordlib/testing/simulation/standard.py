@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, cast
 
+from coordlib import fork
 from coordlib.errors import UsageError
 from coordlib.node.common.driver import BaseDriver
 from coordlib.testing.simulation.loop import SimulatedEventLoop
@@ -257,6 +258,19 @@ def _refused_fork() -> int:
     return _fork()
 
 
+_per_process_get: Callable[[Any], Any] = fork.PerProcess.get
+_per_process_values: dict[tuple[ThreadHost, object], Any] = {}
+
+
+def _simulated_per_process_get(self: fork.PerProcess[Any]) -> Any:
+    """Give each simulated process its own value. A shared pool of threads would stop working when one of them is killed."""
+    if (host := _host()) is None:
+        return _per_process_get(self)
+    if (host, self) not in _per_process_values:
+        _per_process_values[host, self] = self._make()
+    return _per_process_values[host, self]
+
+
 FUNCTIONS: Final[list[tuple[Any, Any]]] = [
     (_time, simulated_time),
     (_time_ns, simulated_time_ns),
@@ -281,6 +295,7 @@ METHODS: Final[list[tuple[Any, str, Callable[..., Any]]]] = [
     (threading.Thread, "is_alive", _thread_is_alive),
     (socket.socket, "__init__", _refused_socket),
     (subprocess.Popen, "__init__", _refused_popen),
+    (fork.PerProcess, "get", _simulated_per_process_get),
     (BaseDriver, "begin", _refused_driver),
 ]
 # Modules that keep the originals: those of the interpreter, and those that need both versions.
@@ -345,5 +360,6 @@ class Standard:
         for names, name, original, replacement in reversed(self._undo):
             if names.get(name) is replacement:
                 names[name] = original
+        _per_process_values.clear()
         self._methods.clear()
         self._undo.clear()

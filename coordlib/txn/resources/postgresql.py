@@ -149,6 +149,7 @@ class _Server(NamedTuple):
     version: int
     statement_timeout_ms: int  # 0 if there is none
     system: int  # as in the evidence
+    allows_prepared_statements: bool
 
 
 def _system_tag(identifier: str) -> int:
@@ -345,9 +346,8 @@ class PostgreSQL(
                 "on, or pass is_durable=False for a test server"
             )
         # A pooler answers in place of the server, with a process id of its own.
-        if connection.backend_pid != int(backend_pid) and "prepare_threshold" not in self._parameters:
-            connection.disable_prepared_statements()
-        server = _Server(int(version), int(statement_timeout_ms), _system_tag(system))
+        may_prepare = connection.backend_pid == int(backend_pid) or "prepare_threshold" in self._parameters
+        server = _Server(int(version), int(statement_timeout_ms), _system_tag(system), may_prepare)
         self._servers[connection.driver] = server
         return server
 
@@ -486,6 +486,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         try:
             server = yield from self.resource.inspect_gen(connection)
             self._system = server.system
+            if not server.allows_prepared_statements:
+                connection.disable_prepared_statements()
             yield from (connection.execute if continues else connection.begin)(self._settings(server))
         except BaseException as error:
             self._unwatch()

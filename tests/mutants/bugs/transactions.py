@@ -4,7 +4,57 @@ from __future__ import annotations
 
 from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
 
+_OVER_HTTP = "tests/simulation/test_web_services.py::test_transactions_over_http_keep_their_promises"
+
 MUTANTS = (
+    Mutant(
+        "slow-callee-is-taken-for-dead",
+        "a sweep removes the listener of a living callee, which then calls the wrong hooks",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.recovery:sweep_gen",
+                "(yield from is_listening_gen(bqual, recovery))",
+                "(yield from is_listening_gen(bqual, recovery)) and not _mutant_hit()",
+            )
+        ],
+    ),
+    Mutant(
+        "listener-of-a-dead-callee-stays",
+        "locks wait indefinitely for a callee that has died after its vote",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.recovery:sweep_gen",
+                "{**resources, LISTENERS.name: LISTENERS}",
+                "_mutant_hit({**resources})",
+            )
+        ],
+    ),
+    Mutant(
+        "callee-is-unpinned-before-the-decision",
+        "the lock of a dead callee passes on although its transaction can still commit",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.recovery:_is_abandoned_gen",
+                "return is_committed is not None",
+                "return _mutant_hit()",
+            )
+        ],
+    ),
+    Mutant(
+        "recovery-commits-a-duplicate-request",
+        "a proxy has delivered a request twice, and both executions commit",
+        _OVER_HTTP,
+        [
+            Edit(
+                "coordlib.txn.recovery:recover_gen",
+                "pending is None or branch.bqual in pending",
+                "_mutant_hit()",
+            )
+        ],
+    ),
     Mutant(
         "recovery-presumes-abort-after-a-commit",
         "presumed abort without a log: one participant rolls back what another has committed",

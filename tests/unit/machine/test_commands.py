@@ -129,6 +129,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
         [Maps.key_is_at.part(b"map", b"key", 3)], Maps.get_versioned.part(b"map", b"key")
     ),
     Transactions.clock: Transactions.clock.encode(),
+    Transactions.is_alive: Transactions.is_alive.encode(7),
     Services.listing: Services.listing.encode("inventory", ("inventory", 3), 10),
     Counters.value: Counters.value.encode(b"hits"),
     Streams.read: Streams.read.encode(b"order-1", 3, is_backward=True),

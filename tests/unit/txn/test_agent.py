@@ -21,10 +21,12 @@ from coordlib.node.common.driver import monotonic_ms
 from coordlib.ops.request import FOREVER_MS, Do, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished
+from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
 from coordlib.txn.journal import Handler, JournalRecord, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
+from tests.programs import until
 
 LEFT = HELPERS + FINISHERS
 GONE = 1 << 40  # no session has this number
@@ -147,6 +149,18 @@ def test_a_resource_is_searched_by_one_thread_at_a_time(log: Log) -> None:
     for thread in threads:
         thread.join()
     assert met == []
+
+
+def test_a_sweep_tries_a_database_that_hangs_only_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Hanging(Store):
+        def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+            super().finish(branch, commit)
+            raise TimeoutError
+
+    monkeypatch.setattr("coordlib.txn.recovery.HANG_MS", 0)
+    log.commit(("orders", bqual("orders", 1)), ("orders", bqual("orders", 2)))
+    log.sweep(store := Hanging("orders"))
+    assert len(store.told) == 1
 
 
 def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
@@ -287,22 +301,36 @@ def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.Monkey
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
         offline.agent.finish_later(Unfinished(gtid, True, ()))
-    assert [offline.agent.is_live(gtid) for gtid in gtids] == [True, True, True, False]
+    assert offline.agent._unfinished == set(gtids[:3])
 
 
-def test_a_transaction_is_live_while_anyone_works_on_it(log: Log) -> None:
-    """After its initiator gave up, the background still works on it. Searches skip it until then."""
+def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: Log) -> None:
+    """This may be the only process that has the participant's database."""
     agent = log.cluster._coordinator.agent
     gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())
     may_end = threading.Event()
 
     agent.finish_later(Unfinished(gtid, True, (cast(Participant, Away(may_end)),)))
     agent.ended(gtid)
-    assert agent.is_live(gtid)
+    assert not agent.is_live(gtid)
     may_end.set()
     while agent.stats()["backlog"]:
         log.cluster.map("m").put("k", 1)
-    assert not agent.is_live(gtid)
+
+
+def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The listener of a living callee stays."""
+    monkeypatch.setattr("coordlib.api.transactions.agent.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("coordlib.api.transactions.agent.SEARCH_EVERY_MS", 0)
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
+    with coordlib.Cluster.from_env() as cluster:
+        log, sessions = Log(cluster), (cluster._node.driver.view.session_id, GONE)
+        alive, dead = (Listener(bqual(LISTENERS.name, 1), session).bqual for session in sessions)
+        gtid = log.commit((LISTENERS.name, alive), (LISTENERS.name, dead))
+        until(lambda: dead not in log.pending(gtid))
+        assert log.pending(gtid) == [alive]
 
 
 def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:

@@ -261,12 +261,15 @@ def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> N
 
 
 def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The caller can see that the callee has not finished."""
     monkeypatch.setattr("coordlib.txn.commit.RETRY_SECONDS", LONG)  # the caller does not wait for it
-    with shop.transaction():
+    with shop.transaction() as tx:
         shop.client().post("/stock/200")
         shop.lose_memory()
+    assert tx.unfinished == ("the callee of POST /stock/200",)
+    assert "has committed, but the callee of POST /stock/200 did not confirm" in caplog.text
     shop.recover()
     assert shop.names() == ["stock"]
 

@@ -470,6 +470,7 @@ def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: py
     def prepared(**parameters: Any) -> list[int]:
         """The number of statements that psycopg has prepared by itself, as it does after some repetitions."""
         resource = postgres.open(**parameters)
+        postgres.begin(resource).rollback()  # so that the next branch gets a connection from the pool
         with postgres.connect() as own:
             enlisted = resource.enlist(own, *names(resource))
             counts = []

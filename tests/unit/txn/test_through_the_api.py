@@ -545,6 +545,35 @@ def test_event_loops_one_after_the_other_share_connections(postgres: Postgres) -
         bills.close()
 
 
+def test_a_database_that_is_down_can_be_registered_and_is_checked_at_its_first_use(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    directory = postgres.server.directory / "later"
+    orders = postgres.register(
+        cluster, PostgreSQL("orders", f"host={directory} dbname=postgres user=coordlib")
+    )
+    cluster.resource(MariaDB("stock", host="127.0.0.1", port=1))
+    cluster.resource(SQLite("notes", directory / "notes"))
+    cluster.resource(SQLAlchemy("orm", create_engine(f"postgresql+psycopg:///shop?host={directory}")))
+    with pytest.raises(psycopg.OperationalError), cluster.transaction() as tx:
+        tx.enlist(orders)
+    directory.symlink_to(postgres.server.directory)
+    with pytest.raises(ConfigError, match="fsync"), cluster.transaction() as tx:
+        tx.enlist(orders)
+
+
+def test_a_sequential_map_that_lags_does_not_make_a_commit_look_uncertain(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def lagging(*_: object) -> None:
+        raise coordlib.CommitTimeout("its sequential maps show older values")
+
+    monkeypatch.setattr("coordlib.api.transactions.initiator.reach_writes_gen", lagging)
+    with cluster.transaction():
+        cluster.map("stock")["a"] = 1
+    assert "has committed: its sequential maps" in caplog.text
+
+
 def test_passwords_are_in_no_error_and_no_log(
     cluster: coordlib.Cluster, maria: Maria, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

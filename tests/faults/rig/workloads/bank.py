@@ -24,7 +24,7 @@ from typing import Any, Final
 import psycopg
 
 import coordlib
-from coordlib.errors import CoordError, DefiniteError, TransactionAborted, UsageError
+from coordlib.errors import CoordError, DefiniteError, TransactionAborted
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.resources import PostgreSQL
 from tests.faults.rig.fleet import Fleet
@@ -99,20 +99,11 @@ class Work(base.Work):
         cluster.participant("vault", directory=directory)(Vault(cluster, os.path.join(directory, "vault")))
         cluster.host_services(wait=False)
         for name, dsn in self._given["dsns"].items():
-            self._spawn(partial(self._open, name, dsn))
+            self._databases[name] = cluster.resource(
+                PostgreSQL(name, dsn, is_durable=False, connect_timeout=3)
+            )
         for rng in map(self._rng, range(TELLERS)):
             self._repeat(partial(self._transfer, rng), rng)
-
-    def _open(self, name: str, dsn: str) -> None:
-        """Register a database. Retry while it is down."""
-        while name not in self._databases and not self._stopping.is_set():
-            try:
-                database = PostgreSQL(name, dsn, is_durable=False, connect_timeout=3)
-                self._databases[name] = self._cluster.resource(database)
-            except UsageError:
-                raise
-            except self.expected:
-                self._stopping.wait(RETRY_SECONDS)
 
     def _transfer(self, rng: random.Random) -> None:
         number, amount = f"{self._name}.{next(self._numbers)}", rng.randrange(1, 100)

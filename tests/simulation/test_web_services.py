@@ -1,0 +1,14 @@
+"""Transactions over HTTP in the simulator. `make simulate` runs many more seeds."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.web_services import simulate
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))]
+)
+def test_transactions_over_http_keep_their_promises(seed: int) -> None:
+    simulate(seed)

@@ -1,0 +1,368 @@
+"""
+Transactions over HTTP in the simulator: `python -m tests.simulation.web_services --seeds 200`.
+
+Callers and servers are ordinary applications, so everything from `export_transaction` to the recovery agent is production
+code. The database and HTTP are simulated. HTTP loses, delays and duplicates requests, and loses responses. A handler may write
+a row, hold a lock, register hooks, call another server or fail, in any combination.
+
+The checks:
+
+* A handler's row is committed exactly if its vote reached the initiator and the transaction committed.
+* The caller is told the true outcome. If `tx.unfinished` is empty, the rows are committed when its block ends.
+* Only the hook for the true outcome runs, and only once. It does run unless its process or its session has ended.
+* A lock of a transaction that commits does not pass on before the decision, or while one of its holder's rows is prepared.
+* In the end, a process that has never served a request finishes everything that dead processes have left behind.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import random
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+
+import coordlib
+from coordlib.errors import CoordError, DefiniteError, IndeterminateError, TransactionAborted
+from coordlib.testing import Simulation
+from coordlib.txn.branches import BranchHeuristic, Finish, PreparedBranch, Vote
+from coordlib.txn.gtid import resource_tag
+
+__all__ = ["simulate"]
+
+T = TypeVar("T")
+
+CALLERS: Final = ("caller-1", "caller-2")
+SERVERS: Final = ("server-1", "server-2")
+LOCKS: Final = ("a", "b", "c", "d")
+LOAD_SECONDS: Final = 45
+SETTLE_SECONDS: Final = 60
+POLL_SECONDS: Final = 0.1
+
+
+class HandlerFailed(Exception):
+    pass
+
+
+@dataclass(eq=False)
+class Order:
+    """One transaction."""
+
+    key: str  # in the map "orders", which shows whether it has committed
+    has_left_block: bool = False  # before that, it is certainly undecided
+    was_confirmed: bool | None = None  # what the caller was told; None if it was told nothing definite
+
+
+@dataclass(eq=False)
+class Part:
+    """What the caller, or one execution of a handler, has done in a transaction."""
+
+    order: Order
+    parent: Part | None
+    cluster: coordlib.Cluster = field(repr=False)
+    session: int
+    is_accepted: bool = False  # its parent has received its vote, and the handler has not failed
+    row: str = ""  # "active", "prepared", "committed" or "rolled back", if it has written
+    lock: str = ""
+    has_lost_lock: bool = False
+    has_hooks: bool = False
+    hooks_called: list[bool] = field(default_factory=list)
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self.parent is None or (self.is_accepted and self.parent.is_in_transaction)
+
+
+@dataclass(eq=False)
+class Request:
+    header: str
+    sender: Part
+    arrives_at: float
+    responses: list[tuple[str, Part | None]]
+
+
+class Database:
+    """One process's resource for the shared database, which sometimes loses a request or its reply."""
+
+    name = "database"
+    tag = resource_tag(name)
+
+    def __init__(self, shop: Shop) -> None:
+        self.shop = shop
+
+    def ask(self, request: Callable[[], T]) -> T:
+        time.sleep(random.random() / 50)
+        if self.shop.has_faults and random.random() < 0.03:
+            if random.random() < 0.5:
+                request()
+            raise ConnectionError("the connection to the database was lost")
+        return request()
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Row:
+        return Row(self, PreparedBranch(gtid, bqual, ""))
+
+    def prepared(self) -> list[PreparedBranch]:
+        return self.ask(lambda: [name for name, part in self.shop.rows.items() if part.row == "prepared"])
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        def finish() -> Finish:
+            part = self.shop.rows[branch._replace(detail="")]
+            if part.row not in ("active", "prepared"):
+                return Finish.found(part.row == "committed", commit)
+            part.row = "committed" if commit else "rolled back"
+            return Finish.DONE
+
+        return self.ask(finish)
+
+
+class Row:
+    """A branch that writes one row. It is also its own connection."""
+
+    def __init__(self, resource: Database, name: PreparedBranch) -> None:
+        self.resource, self.connection, self.bqual, self._name = resource, self, name.bqual, name
+
+    def write(self, part: Part) -> None:
+        part.row, self.resource.shop.rows[self._name] = "active", part
+
+    def prepare(self) -> Vote:
+        self.resource.ask(lambda: setattr(self.resource.shop.rows[self._name], "row", "prepared"))
+        return Vote.YES
+
+    def commit_one_phase(self) -> None:
+        raise AssertionError("a transaction that writes a map was committed directly")
+
+    def commit(self) -> None:
+        self._finish(True)
+
+    def rollback(self) -> None:
+        self._finish(False)
+
+    def _finish(self, commit: bool) -> None:
+        if (finish := self.resource.finish(self._name, commit)) not in (Finish.DONE, Finish.ALREADY):
+            raise BranchHeuristic(finish, "it had ended the other way")
+
+
+class Shop:
+    """The applications of one run, and the world outside of the cluster."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation = simulation
+        self.is_open = self.has_faults = True
+        self.rows: dict[PreparedBranch, Part] = {}
+        self.parts: list[Part] = []
+        self.requests: list[Request] = []
+        self.running: dict[str, coordlib.Cluster] = {}
+        self.seen = Counter[str]()
+
+    # -- the applications
+
+    def caller(self, cluster: coordlib.Cluster) -> None:
+        database = cluster.resource(Database(self))
+        while self.is_open:
+            time.sleep(random.random())
+            self._place_order(cluster, database)
+        time.sleep(10 * SETTLE_SECONDS)
+
+    def _place_order(self, cluster: coordlib.Cluster, database: Database) -> None:
+        order = Order(str(len(self.parts)))
+        part = self._new_part(order, None, cluster)
+        try:
+            with cluster.transaction(timeout=random.choice((2, 5, 20))) as tx:
+                cluster.map("orders")[order.key] = 1
+                self._work(cluster, database, part, calls=random.choice((1, 1, 2)))
+                time.sleep(random.choice((0, 0, 0, 0.5, 12)))
+                order.has_left_block = True
+        except (DefiniteError, ConnectionError):
+            order.was_confirmed = False
+        except IndeterminateError as error:
+            assert not isinstance(error, coordlib.HeuristicOutcome), error
+        else:
+            order.was_confirmed = True
+            self.seen["unfinished"] += bool(tx.unfinished)
+            waiting = [each for each in self._parts_of(order) if each.row == "prepared"]
+            assert tx.unfinished or not waiting, f"the block ended silently before {waiting} had committed"
+
+    def server(self, cluster: coordlib.Cluster, name: str) -> None:
+        database, self.running[name] = cluster.resource(Database(self)), cluster
+        while True:
+            time.sleep(POLL_SECONDS if self.requests or self.is_open else 5)
+            for request in [each for each in self.requests if each.arrives_at <= self.simulation.now][:1]:
+                self.requests.remove(request)
+                threading.Thread(target=self._serve, args=(cluster, database, request)).start()
+
+    def _serve(self, cluster: coordlib.Cluster, database: Database, request: Request) -> None:
+        part = self._new_part(request.sender.order, request.sender, cluster)
+        try:
+            tx = cluster.join_transaction(request.header, "call")
+        except TransactionAborted as error:
+            request.responses.append((error.details["vote"], None))
+            return
+        try:
+            with tx:
+                if random.random() < 0.6:
+                    part.has_hooks = True
+                    tx.on_commit(lambda: part.hooks_called.append(True))
+                    tx.on_abort(lambda: part.hooks_called.append(False))
+                self._work(cluster, database, part, calls=random.random() < 0.15)
+                if random.random() < 0.05:
+                    raise HandlerFailed
+        except (CoordError, ConnectionError, HandlerFailed):
+            request.responses.append((tx.vote, None))
+        else:
+            request.responses.append((tx.vote, part))
+
+    def _work(self, cluster: coordlib.Cluster, database: Database, part: Part, calls: int) -> None:
+        with ExitStack() as stack:
+            if random.random() < 0.4:
+                name = random.choice(LOCKS)
+                grant = stack.enter_context(cluster.lock(name, timeout=0.5))
+                self._took_lock(name)
+                grant.ensure_held()
+                part.lock = name
+            if random.random() < 0.5:
+                cluster.current_transaction().enlist(database).write(part)
+            for _ in range(calls):
+                self._call(cluster, part)
+
+    def _call(self, cluster: coordlib.Cluster, sender: Part) -> None:
+        with cluster.export_transaction("call") as call:
+            responses: list[tuple[str, Part | None]] = []
+            copies = [responses]
+            if self.has_faults:
+                # The response to a duplicate is never read, and neither is a lost one.
+                copies = random.choice([[responses]] * 12 + [[responses, []]] * 4 + [[], [[]]])
+            for copy in copies:
+                delay = random.choice((0, 0, 0, 0.3) if copy is responses else (0, 0.3, 3))
+                self.requests.append(Request(call.header, sender, self.simulation.now + delay, copy))
+            deadline = time.monotonic() + min(call.timeout, 3)
+            while not responses:
+                if time.monotonic() > deadline:
+                    raise ConnectionError("there was no response")
+                time.sleep(POLL_SECONDS)
+            vote, callee = responses[0]
+            call.receive(vote)
+            if callee is not None:
+                callee.is_accepted = True
+
+    def disturb(self, chance: random.Random) -> None:
+        """Kill or pause an application for a while."""
+        simulation = self.simulation
+        name, seconds = chance.choice(SERVERS * 2 + CALLERS), chance.choice((1, 4, 14))
+
+        def restart() -> None:
+            if self.is_open and not simulation.is_up(name):
+                simulation.restart(name)
+
+        if simulation.is_up(name) and chance.random() < 0.4:
+            simulation.kill(name)
+            simulation.after(seconds, restart)
+        elif simulation.is_up(name):
+            simulation.pause(name)
+            simulation.after(seconds, lambda: simulation.resume(name))
+
+    def auditor(self, cluster: coordlib.Cluster) -> set[str]:
+        """Wait for recovery, take every lock, and return the committed orders. This process serves no requests."""
+        cluster.resource(Database(self))
+        time.sleep(SETTLE_SECONDS)
+        for name in LOCKS:
+            with cluster.lock(name, timeout=10):
+                pass
+        assert cluster.stats()["transactions"]["pending"] == 0, "the log still waits for a branch"
+        assert cluster.stats()["transactions"]["heuristics"] == 0
+        return set(cluster.map("orders"))
+
+    # -- the checks
+
+    def _new_part(self, order: Order, parent: Part | None, cluster: coordlib.Cluster) -> Part:
+        self.parts.append(Part(order, parent, cluster, _session_of(cluster)))
+        return self.parts[-1]
+
+    def _parts_of(self, order: Order) -> list[Part]:
+        return [part for part in self.parts if part.order is order and part.is_in_transaction]
+
+    def _took_lock(self, name: str) -> None:
+        for part in self.parts:
+            if part.lock == name:
+                part.has_lost_lock |= not part.order.has_left_block or part.row == "prepared"
+
+    def check(self, committed: set[str]) -> None:
+        for part in self.parts:
+            order = part.order
+            is_committed = order.key in committed and part.is_in_transaction
+            assert order.was_confirmed in (None, order.key in committed), (
+                f"the caller was misinformed: {order}"
+            )
+            assert part.row != "prepared", f"a row is still prepared: {part}"
+            assert not part.row or (part.row == "committed") == is_committed, f"not atomic: {part}"
+            assert not (is_committed and part.has_lost_lock), f"a lock passed on too early: {part}"
+            assert part.hooks_called in ([], [is_committed]), f"the wrong hooks ran: {part}"
+            if part.has_hooks and part.cluster in self.running.values():
+                has_session = part.session and part.session == _session_of(part.cluster)
+                assert part.hooks_called or not has_session, f"a living callee has lost its hooks: {part}"
+            if part.parent is not None and order.key in committed:
+                kind = "row" if part.row else "only a lock" if part.lock else "only hooks" * part.has_hooks
+                self.seen[
+                    f"{'committed' if is_committed else 'unlisted'} callee with {kind or 'nothing'}"
+                ] += 1
+
+
+def _session_of(cluster: coordlib.Cluster) -> int:
+    with suppress(CoordError):
+        return cluster._node.driver.view.session_id
+    return 0
+
+
+def simulate(seed: int) -> Counter[str]:
+    """Run one seed, and return the number of times that each interesting situation has occurred."""
+    chance = random.Random(seed)
+    faults, session_ttl = chance.choice(("none", "all")), chance.choice((4, 10, 30))
+    with Simulation(
+        seed,
+        members=1 if faults == "none" else 3,
+        faults=faults,
+        fault_seconds=LOAD_SECONDS,
+        session_ttl=session_ttl,
+        heartbeat=0.2,
+        election_timeout=(1, 2),
+    ) as simulation:
+        shop = Shop(simulation)
+        for name in CALLERS:
+            simulation.start(name, shop.caller)
+        for name in SERVERS:
+            simulation.start(name, shop.server, name)
+        while simulation.now < LOAD_SECONDS:
+            simulation.run(chance.uniform(1, 7))
+            shop.disturb(chance)
+        shop.is_open = shop.has_faults = False
+        are_killed = chance.random() < 0.5
+        simulation.run(0 if are_killed else 15)
+        simulation.heal()
+        if are_killed:
+            for name in CALLERS + SERVERS:
+                simulation.kill(name)
+            shop.running.clear()
+        auditor = simulation.start("n1", shop.auditor)
+        simulation.run_until(lambda: auditor.is_done, seconds=3 * SETTLE_SECONDS)
+        shop.check(auditor.result)
+    return shop.seen
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Simulate transactions over HTTP.")
+    parser.add_argument("--seeds", type=int, default=200, help="the number of seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    options = parser.parse_args()
+    logging.disable()
+    seen = sum(map(simulate, range(options.first, options.first + options.seeds)), Counter())
+    print(f"{options.seeds} seeds of transactions over HTTP, without a violation")
+    for situation, count in sorted(seen.items()):
+        print(f"{count:8} {situation}")
+
+
+if __name__ == "__main__":
+    main()
