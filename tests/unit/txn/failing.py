@@ -70,15 +70,14 @@ def _dies_after_one_promise() -> None:
     PostgreSQLBranch._prepare_gen = prepare  # type: ignore[method-assign, assignment]
 
 
-def _waits_before(owner: Any, name: str, matches: Callable[..., bool] = lambda *_: True) -> None:
+def _waits_before(owner: Any, name: str) -> None:
     """Wait once before a call. The next transfer does not wait."""
     original = getattr(owner, name)
 
     def wrapped(*args: Any, **kwargs: Any) -> Any:
-        if matches(*args):
-            setattr(owner, name, original)
-            say("waiting")
-            sys.stdin.readline()
+        setattr(owner, name, original)
+        say("waiting")
+        sys.stdin.readline()
         return original(*args, **kwargs)
 
     setattr(owner, name, wrapped)
@@ -106,13 +105,24 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
 }
 
 
-def _is_second(branch: PostgreSQLBranch, *_: Any) -> bool:
-    return branch.resource.name == "second"
+def _second_waits_before_prepare() -> None:
+    """Wait once in the second database, between the branch's last query and its PREPARE."""
+    original = PostgreSQLBranch._check_gen
+
+    def check(branch: PostgreSQLBranch) -> Any:
+        evidence = yield from original(branch)
+        if branch.resource.name == "second":
+            PostgreSQLBranch._check_gen = original  # type: ignore[method-assign]
+            say("waiting")
+            sys.stdin.readline()
+        return evidence
+
+    PostgreSQLBranch._check_gen = check  # type: ignore[method-assign, assignment]
 
 
 PAUSES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
-    "before-prepare": lambda: _waits_before(PostgreSQLBranch, "_add_evidence", _is_second),
+    "before-prepare": _second_waits_before_prepare,
     "before-decide": lambda: _waits_before(commit, "_decide_body"),  # all have prepared
     "after-decide": lambda: _waits_before(commit, "_finish_gen"),
     "before-one-phase": lambda: _waits_before(PostgreSQLBranch, "_commit_unprepared_gen"),
