@@ -41,7 +41,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import OpGen, Pause, Request, StepResult, Together
-from coordlib.txn.branches import Finish
+from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
@@ -322,12 +322,17 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     with context.timed("prepare"):
         results: list[StepResult] = yield Together([voter.prepare(tx.expires_ms) for voter in voters])
     votes = [(voter, voter.read_vote(result)) for voter, result in zip(voters, results, strict=True)]
-    error = next((vote.error for _, vote in votes if vote.error is not None), None)
-    if error is not None:
+    if errors := [vote.error for _, vote in votes if vote.error is not None]:
+        # Another branch's conflict must not hide a partial commit, because the caller would repeat the work.
+        error = next(filter(_is_partial_commit, errors), errors[0])
         context.count("votes_no")
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
         raise _aborted(tx, "vote-no", f"a branch could not prepare: {error}", error)
+
+
+def _is_partial_commit(error: BaseException) -> bool:
+    return isinstance(error, BranchFailed) and isinstance(error.for_caller, HeuristicOutcome)
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:

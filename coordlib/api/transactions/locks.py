@@ -80,15 +80,12 @@ class TransactionLocks:
         self._work = work
         self._history = history or LockHistory()
         self._kept: dict[Acquisition, None] = {}
-        self._requesting: dict[
-            bytes, Acquisition
-        ] = {}  # by key, because tasks ask for each lock one at a time
-        self._unclaimed: set[Acquisition] = (
-            set()
-        )  # taken by `reacquire_gen`, and not asked for in this run yet
-        self._timed_out: set[tuple[tuple[bytes, ...], float | None]] = (
-            set()
-        )  # keys and timeout, of `reacquire_gen`
+        # By key, because tasks ask for each lock one at a time.
+        self._requesting: dict[bytes, Acquisition] = {}
+        # The locks that `reacquire_gen` has taken, and that this run has not asked for yet.
+        self._unclaimed: set[Acquisition] = set()
+        # The keys and the timeout of each lock that `reacquire_gen` could not get.
+        self._timed_out: set[tuple[tuple[bytes, ...], float | None]] = set()
 
     def applies_to(self, node: Node) -> bool:
         if not self.is_open or root_of(node) is not self._node:
@@ -116,6 +113,7 @@ class TransactionLocks:
         scope = current_scope(acquisition.spec.node)
         assert scope is not None  # `applies_to` was true
         scope.buffer.check_open()
+        self._forget_lost_unclaimed()
         self._check_overlaps(acquisition.spec)
         template = acquisition.repeat()
         if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out:
@@ -152,6 +150,13 @@ class TransactionLocks:
             scope.buffer.lock_taken()
         finally:
             acquisition.abandon()  # does nothing if it was retained
+
+    def _forget_lost_unclaimed(self) -> None:
+        """Forget locks that were taken in advance and lost before this run used them, for example because of their ttl."""
+        for acquisition in self._unclaimed.copy():
+            if acquisition.lost:
+                self._unclaimed.discard(acquisition)
+                self._let_go(acquisition)
 
     def _check_overlaps(self, spec: LockSpec) -> None:
         for other in self._kept.copy():
@@ -258,6 +263,8 @@ class TransactionLocks:
         The lock of a `with` block must still be held at the commit. One from `acquire()` may have nothing to do with this
         transaction, so it is retained only while it is held, and only to keep it from passing on before the branches finish.
         """
+        if self._unclaimed:
+            self._forget_lost_unclaimed()
         for hold in context_holds():
             acquisition = hold.acquisition
             is_ours = hold.is_open and acquisition.session.state is not SessionState.INHERITED

@@ -197,6 +197,7 @@ class Transaction(_TransactionBase):
 
         Until then, all of the thread's work is part of the transaction, and raises `TransactionAborted` after the timeout. If
         this object is dropped instead, the transaction is rolled back and the thread's next operation raises `UsageError`.
+        A hook that refers to this object keeps it alive, so call `rollback` in a `finally` clause instead of relying on that.
         """
         self._lifecycle.begin(self, is_block=False)
         return self

@@ -82,14 +82,16 @@ class PsycopgConnection:
         yield from self.execute(f"{driver._get_tx_start_command().decode()}; {settings}")
 
     def prepare(self, sql: str) -> Flow[None]:
-        self.driver._tpc = None
-        yield from self.execute(sql)
+        return self._end_with(sql)
 
     def commit(self) -> Flow[None]:
+        return self._end_with("COMMIT")
+
+    def _end_with(self, sql: str) -> Flow[None]:
         if self.driver._num_transactions:
             raise psycopg.ProgrammingError("a `with connection.transaction()` block has not ended")
         self.driver._tpc = None
-        yield from self.execute("COMMIT")
+        yield from self.execute(sql)
 
     def rollback(self) -> Flow[None]:
         self.driver._tpc = None

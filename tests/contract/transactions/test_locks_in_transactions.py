@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import itertools
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -175,6 +176,26 @@ def test_a_second_run_may_wait_for_a_lock_that_the_first_one_only_tried() -> Non
 
         with_a_rival()
         assert not conflicts
+
+    run_simulated(main)
+
+
+@pytest.mark.parametrize("is_needed_again", [True, False])
+def test_a_second_run_survives_the_ttl_of_a_lock_that_was_taken_in_advance(is_needed_again: bool) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        conflicts = [TransactionConflict("run it again")]
+
+        @cluster.transactional(timeout=60)
+        def work() -> None:
+            time.sleep(2)
+            cluster.map("m")["k"] = 1
+            if conflicts or is_needed_again:
+                with cluster.lock("a", ttl=1):
+                    if conflicts:
+                        raise conflicts.pop()
+
+        work()
+        assert cluster.map("m")["k"] == 1
 
     run_simulated(main)
 

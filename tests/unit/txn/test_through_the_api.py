@@ -756,6 +756,32 @@ def test_a_commit_in_sql_is_no_definite_error(
     assert (postgres.rows(), cluster.map("m").snapshot()) == (["a"], {})
 
 
+def test_another_failed_vote_does_not_hide_a_commit_in_sql(
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
+) -> None:
+    first = postgres.register(cluster, postgres.make("first"))
+    with pytest.raises(coordlib.HeuristicOutcome, match="stays committed"), cluster.transaction() as tx:
+        with contextlib.suppress(psycopg.DataError):
+            tx.enlist(first).execute("SELECT 1 / 0")
+        insert(tx.enlist(orders), "a")
+        tx.enlist(orders).execute("COMMIT")
+
+
+def test_a_branch_with_an_open_savepoint_block_does_not_prepare(
+    cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
+) -> None:
+    with pytest.raises(TransactionAborted, match="block has not ended"), cluster.transaction() as tx:
+        block = tx.enlist(orders).transaction()
+        block.__enter__()
+        insert(tx.enlist(orders), "a")
+        cluster.map("m")["a"] = 1
+    with cluster.transaction() as tx:
+        insert(tx.enlist(orders), "b")
+    assert (postgres.rows(), cluster.map("m").snapshot()) == (["b"], {})
+    with contextlib.suppress(psycopg.Error):
+        block.__exit__(None, None, None)
+
+
 def test_a_session_is_useless_after_its_transaction(cluster: coordlib.Cluster, orm: SQLAlchemy) -> None:
     """Or it would begin a transaction that keeps its rows locked, and never commits."""
     with cluster.transaction() as tx:
