@@ -22,8 +22,8 @@ _OVERSIZE_SLACK: Final = 64 * 1024
 
 _KEY_SIZE: Final = 32
 
-# A router may have thousands of connections, and pings them so much more rarely. Their other ends ping, too, and each
-# ping says when to give up waiting for more.
+# A router may have thousands of connections, so it pings them less often. Pings carry no HEARTBEAT_TTL: for each one, the
+# receiver would start a timer and cancel it again, and libzmq finds a timer by searching those of all connections.
 _ROUTER_HEARTBEAT_FACTOR: Final = 5
 
 
@@ -77,7 +77,6 @@ def _set_options(
         (zmq.HANDSHAKE_IVL, settings.handshake_timeout_ms),
         (zmq.HEARTBEAT_IVL, heartbeat_ms),
         (zmq.HEARTBEAT_TIMEOUT, settings.heartbeat_timeout_ms),
-        (zmq.HEARTBEAT_TTL, heartbeat_ms + settings.heartbeat_timeout_ms),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, 10),
         (zmq.TCP_KEEPALIVE_INTVL, 5),

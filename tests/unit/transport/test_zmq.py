@@ -339,14 +339,14 @@ def test_without_free_descriptors_a_connection_is_retried(
 # -- waiting ---------------------------------------------------------------------------------------
 
 
-def test_a_route_outlives_the_pause_between_two_pings_of_its_peer() -> None:
-    """Each ping tells the other end how long to wait for more. A router pings rarely, since it may have thousands of peers."""
+def test_a_router_pings_less_often_and_neither_end_expects_the_pings_of_the_other() -> None:
+    """Each end detects a dead connection with its own pings. A router may have thousands of peers."""
     settings = _settings(heartbeat_interval_ms=4000)
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as router:
         options.set_dealer_options(dealer, settings, settings.keys[0], queue_frames_max=1, is_ipv6=False)
         options.set_router_options(router, settings)
-        assert (dealer.heartbeat_ivl, dealer.heartbeat_ttl) == (4000, 7000)
-        assert (router.heartbeat_ivl, router.heartbeat_ttl) == (20_000, 23_000)
+        assert (dealer.heartbeat_ivl, dealer.heartbeat_ttl) == (4000, 0)
+        assert (router.heartbeat_ivl, router.heartbeat_ttl) == (20_000, 0)
 
 
 def test_an_idle_loop_sleeps(server: Station, client: Station) -> None:
