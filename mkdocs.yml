@@ -93,6 +93,7 @@ nav:
           - guide/testing-your-application.md
   - Operate:
       - operate/deployment.md
+      - operate/security.md
       - operate/sizing.md
       - operate/monitoring.md
       - operate/incidents.md

@@ -7,7 +7,7 @@
     │  ├─ ConfigError · ClusterClosed · ForkedError · FlavourError · TransportNotFound · NotStarted
     │  └─ ResourceNotTwoPhase
     ├─ DefiniteError              did not happen and will not
-    │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded
+    │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded · PermissionDenied
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted · EventDamaged
     │  ├─ LockTimeout · LockCancelled · StaleGrant · NotHolder
     │  ├─ SessionExpired · IdLeaseExpired · IdOverflow
@@ -61,6 +61,7 @@ __all__ = [
     "NotLeader",
     "NotStarted",
     "Overloaded",
+    "PermissionDenied",
     "ProtocolError",
     "QuotaExceeded",
     "RemoteProtocolError",
@@ -198,6 +199,12 @@ class UpgradeNeeded(DefiniteError):
     """Some `members` run a version that lacks this operation. Nothing was appended; upgrade them first."""
 
     code = "upgrade-needed"
+
+
+class PermissionDenied(DefiniteError):
+    """The client key named `key` does not allow `operation`. Nothing was changed; use a key with a higher role."""
+
+    code = "permission-denied"
 
 
 class Overloaded(DefiniteError):

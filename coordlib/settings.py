@@ -154,6 +154,13 @@ def load_client(arguments: Mapping[str, object], path: FilePath | None = None) -
     return values
 
 
+def load_secret(arguments: Mapping[str, object], path: FilePath | None = None) -> dict[str, Any]:
+    """Like `load_client`, but for a command that needs only the name of the cluster and its secret."""
+    values = _load(CLIENT, [_SECRET], arguments, path, None)
+    _require(values, ["cluster"])
+    return values
+
+
 def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
     """
     Add the defaults to the result of `load_client`, and check all values.

@@ -139,7 +139,7 @@ def _parser() -> argparse.ArgumentParser:
     tx = command("tx", "list transactions, show unfinished ones, and record decisions of people")
     _tx_arguments(tx)
 
-    _keys_arguments(command("keys", "create the secret of a cluster, or change it without downtime"))
+    _keys_arguments(command("keys", "create or change the secret of a cluster, and derive client keys"))
     _operating_commands(command)
 
     doctor = command(
@@ -322,6 +322,20 @@ def _ids_arguments(parser: argparse.ArgumentParser) -> None:
 def _keys_arguments(parser: argparse.ArgumentParser) -> None:
     action = _actions(parser)
     action("new", "print a new secret, for all members of a cluster", attaches=False)
+    client = action(
+        "client", "print a key that works in place of the secret, but has less power", attaches=False
+    )
+    client.epilog = _ENVIRONMENT
+    client.add_argument("key_name", metavar="NAME", help="identifies the key in errors and logs")
+    client.add_argument(
+        "--read-only", action="store_true", help="the key can read and watch, but change nothing"
+    )
+    client.add_argument(
+        "--expires",
+        metavar="WHEN",
+        help="a duration like 90d, 12h or 30m, or a time like 2030-01-31T12:00Z; default: never",
+    )
+    _setting_arguments(client, "cluster", "secret_file")
     action("status", "show the secrets of each member by their ids; exit code 1 if a process lacks yours")
     rotate = action(
         "rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and say what to do next"

@@ -1,11 +1,11 @@
 """
-`coordlib keys`: make a secret, and change it without downtime. See docs/operate/maintenance.md.
+`coordlib keys`: make a secret, derive client keys from it, and change it without downtime. See docs/operate/maintenance.md.
 
 ::
 
     [old] ──rotate──▶ [new, old] ──rotate --finish──▶ [new]
 
-The command changes a file. The operator hands it to all processes, and restarts them one host at a time. The new secret
+A rotation changes a file. The operator hands it to all processes, and restarts them one host at a time. The new secret
 never travels through the cluster, because whoever has stolen the old one could get it there.
 
 Invariant: any two processes share a secret. It holds while they are at most one step apart. So a step is refused until every
@@ -16,20 +16,28 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import stat
 import tempfile
 from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Final
 
 from coordlib import system
 from coordlib.cli.client import format_table
 from coordlib.cli.settings import client_settings
+from coordlib.config import check_name, check_secrets
 from coordlib.errors import ConfigError, UsageError
+from coordlib.machine.commands import KeyRole
 from coordlib.monitoring.health import Survey, by_shard
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.settings import load_secret
+from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 
 __all__ = ["run"]
+
+_UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -37,13 +45,17 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.action == "new":
         print(generate_secret(os.urandom))
         return 0
+    if arguments.action == "client":
+        print(_client_key(arguments))
+        return 0
     is_rotating = arguments.action == "rotate"
     if is_rotating:
         arguments.secret_file = arguments.secret_file or os.environ.get("COORDLIB_SECRET_FILE")
         if not arguments.secret_file:
             raise ConfigError("this command changes a file with the present secret: give --secret-file FILE")
     settings = client_settings(arguments, f"keys-{os.getpid()}")
-    ids = [id.hex() for id in ClusterKeys.from_secrets(settings.secrets, settings.cluster).epoch_ids]
+    keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=not is_rotating)
+    ids = [id.hex() for id in keys.epoch_ids]
     with MonitoringClient(settings) as observer:
         surveys = observer.surveys()
     obstacles = by_shard([_member_obstacles(survey, ids) for survey in surveys])
@@ -72,6 +84,37 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _client_key(arguments: argparse.Namespace) -> str:
+    """Derive a key from the newest secret. This needs no running cluster."""
+    claims = Claims(
+        check_name(arguments.key_name, "the name of a key"),
+        KeyRole.READ_ONLY if arguments.read_only else KeyRole.CLIENT,
+        0 if arguments.expires is None else _expiry_ms(arguments.expires),
+    )
+    values = load_secret(vars(arguments), arguments.config)
+    cluster = check_name(values["cluster"], "cluster")
+    keys = ClusterKeys.from_secrets(check_secrets(values.get("secret")), cluster, is_client=True)
+    return keys.epochs[0].make_client_key(claims)
+
+
+def _expiry_ms(text: str) -> int:
+    now = datetime.now(UTC)
+    try:
+        if duration := re.fullmatch(r"(\d+)([dhms])", text):
+            expiry = now + timedelta(**{_UNITS[duration[2]]: int(duration[1])})
+        else:
+            expiry = datetime.fromisoformat(text)
+    except (ValueError, OverflowError):
+        expiry = None
+    if expiry is None or expiry.tzinfo is None:
+        raise UsageError(
+            f"--expires must be a duration like 90d, 12h or 30m, or a time with a zone like 2030-01-31T12:00Z, not {text!r}"
+        )
+    if expiry <= now:
+        raise UsageError(f"--expires {text} is not in the future, so the key would never work")
+    return round(expiry.timestamp() * 1000)
+
+
 def _reported(survey: Survey, name: str, what: str) -> list[str]:
     return list(survey.statuses.get(name, {}).get("keys", {}).get(what, ()))
 
@@ -97,7 +140,8 @@ def _member_obstacles(survey: Survey, ids: list[str]) -> list[str]:
 def _client_obstacles(survey: Survey) -> list[str]:
     clients = {client for name in survey.statuses for client in _reported(survey, name, "old_clients")}
     return [
-        f"client {name!r} uses the old secret: restart it with the newest file" for name in sorted(clients)
+        f"client {name!r} uses the old secret: restart it with the newest file, or with a key derived from it"
+        for name in sorted(clients)
     ]
 
 
@@ -121,7 +165,7 @@ def _rotate(path: str, secrets: Sequence[str], *, is_finishing: bool) -> None:
     )
     print(
         f"{path} now has {'only the new secret' if is_finishing else 'a new secret and the old one'}. Next:\n"
-        "  1. Copy it to all members and clients.\n"
+        "  1. Copy it to all members and clients. Client keys must be derived from the new secret.\n"
         "  2. Restart them, one host at a time. After each host, wait until `coordlib status` shows no problem.\n"
         f"  3. Run {last}."
     )

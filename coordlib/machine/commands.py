@@ -3,12 +3,13 @@
 ::
 
     class Locks(Kind):
-        @command(16)
+        @command(16, KeyRole.CLIENT)
         def acquire(self, lock: Name, wait: bool = True) -> Reply: ...
 
     Locks.acquire.encode(b"x")  # bytes: sent to the leader, and written to the log
 
-The machine decodes the bytes and calls the function. The annotations of the function say which values are accepted.
+The machine decodes the bytes and calls the function. The annotations of the function say which values are accepted, and
+the role is the lowest one that may send it.
 
 Disk: numbers and arguments never change. A command that needs other arguments gets a new number. If the log has
 an unknown number, the member stops before it applies that entry.
@@ -21,6 +22,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
 from functools import partial
 from typing import (
     Annotated,
@@ -46,6 +48,18 @@ from coordlib.errors import (
     invariant,
 )
 from coordlib.machine.limits import Limits, too_large
+
+
+class KeyRole(IntEnum):
+    """
+    What the holder of a key may do. Each role includes the lower ones. See docs/operate/security.md.
+
+    Wire: the numbers are part of every client key.
+    """
+
+    READ_ONLY = 1
+    CLIENT = 2
+    MEMBER = 3  # the cluster secret itself
 
 
 class StaleRequest(IndeterminateError):
@@ -279,11 +293,13 @@ class Command(Declared[P, Reply]):
     Changes state.
 
     Attributes:
+        role: The lowest role that may send it. This covers the conditions and writes in its arguments.
         is_internal: Only the leader itself proposes it.
         needs_session: It is sent in a session, and so executed exactly once.
         check: Refuses it before it is appended.
     """
 
+    role: KeyRole
     is_internal = False
     needs_session = True
     check: Callable[..., None] | None = None
@@ -304,10 +320,12 @@ class Query(Declared[P, Reply]):
     Reads. Changes nothing that is replicated.
 
     Attributes:
+        role: The lowest role that may send it.
         is_pending: Whether a caller that waits has to wait longer. None: it never has to.
         topics: Which news (`Context.news`) may end the wait, as `Topics`, by the query's arguments. None: any entry may.
     """
 
+    role: KeyRole
     is_pending: Callable[..., bool] | None = None
     topics: Callable[..., Topics] | None = None
 
@@ -336,12 +354,13 @@ def _register(known: dict[int, Any], declared: D) -> D:
 
 
 def command(
-    number: int, *, is_internal: bool = False, needs_session: bool = True
+    number: int, role: KeyRole, *, is_internal: bool = False, needs_session: bool = True
 ) -> Callable[[Callable[Concatenate[K, P], Reply]], Command[P]]:
     """Declare a command. See `Command`."""
 
     def declare(function: Callable[Concatenate[K, P], Reply]) -> Command[P]:
         declared: Command[P] = Command(number, function)
+        declared.role = role
         declared.is_internal = is_internal
         declared.needs_session = needs_session and not is_internal
         return _register(COMMANDS, declared)
@@ -349,11 +368,13 @@ def command(
     return declare
 
 
-def query(number: int) -> Callable[[Callable[Concatenate[K, P], Reply]], Query[P]]:
+def query(number: int, role: KeyRole) -> Callable[[Callable[Concatenate[K, P], Reply]], Query[P]]:
     """Declare a query."""
 
     def declare(function: Callable[Concatenate[K, P], Reply]) -> Query[P]:
-        return _register(QUERIES, Query(number, function))
+        declared: Query[P] = Query(number, function)
+        declared.role = role
+        return _register(QUERIES, declared)
 
     return declare
 

@@ -4,7 +4,7 @@ import struct
 from collections.abc import Mapping
 
 from coordlib.errors import QuotaExceeded
-from coordlib.machine.commands import INT_RANGE, Int, Name, Reply, command, condition, query, write
+from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Reply, command, condition, query, write
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, exceeded
 from coordlib.machine.table import BytesTable
@@ -23,7 +23,7 @@ class Counters(Kind):
         super().__init__(context)
         self.table = BytesTable(context)
 
-    @command(80)
+    @command(80, KeyRole.CLIENT)
     def add(self, name: Name, amount: Int = 1) -> Reply:
         """
         Reply: the new value.
@@ -35,7 +35,7 @@ class Counters(Kind):
         self._set({name: value})
         return (value,)
 
-    @command(81)
+    @command(81, KeyRole.CLIENT)
     def set(self, name: Name, value: Int) -> Reply:
         """Raises QuotaExceeded if there are too many counters."""
         self._set({name: value})
@@ -49,7 +49,7 @@ class Counters(Kind):
     def _check_set(self, name: bytes, value: int) -> None:
         self.context.check_room(self.growth({name: value}))
 
-    @query(80)
+    @query(80, KeyRole.READ_ONLY)
     def value(self, name: Name) -> Reply:
         """Reply: the value."""
         return (self._value(name),)

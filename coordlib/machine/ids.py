@@ -23,6 +23,7 @@ from typing import Annotated, Any, NamedTuple, TypeAlias
 from coordlib.cbor import decode, encode
 from coordlib.errors import ConditionFailed, IdOverflow, NotHolder, QuotaExceeded, UsageError, invariant
 from coordlib.machine.commands import (
+    KeyRole,
     Name,
     Reply,
     Time,
@@ -194,7 +195,7 @@ class IdWindows(Kind):
 
     # --- commands -----------------------------------------------------------------------------------------
 
-    @command(48)
+    @command(48, KeyRole.CLIENT)
     def lease(self, name: Name, layout: LayoutFields, window_ms: WindowMs) -> Reply:
         """
         Lease a worker that nobody else has, and a window that overlaps with no other.
@@ -257,7 +258,7 @@ class IdWindows(Kind):
         if count >= maximum and name not in self._generators:
             raise exceeded("id_generators_max", maximum, count + 1)
 
-    @command(49)
+    @command(49, KeyRole.CLIENT)
     def renew(self, name: Name, worker: Uint, lease: Uint, window_ms: WindowMs, id_unit: Uint = 0) -> Reply:
         """
         Extend the window of a lease, never shorten it. Reply: until unit, present unit of the lease's clock.
@@ -281,7 +282,7 @@ class IdWindows(Kind):
         self._put(generator, key, worker, held)
         return until, now
 
-    @command(50)
+    @command(50, KeyRole.CLIENT)
     def return_(self, name: Name, worker: Uint, lease: Uint, used_until: Uint) -> Reply:
         """
         End a lease. Its time from the unit `used_until` on is free again. Reply: until unit.
@@ -300,7 +301,7 @@ class IdWindows(Kind):
             self._put(generator, key, worker, held._replace(is_returned=True))
         return (until,)
 
-    @command(51)
+    @command(51, KeyRole.MEMBER)
     def skip(self, floor_ms: Time) -> Reply:
         """
         After a restore from a backup: end all leases, and begin no window of any generator before the floor.
@@ -326,7 +327,7 @@ class IdWindows(Kind):
 
     # --- queries ------------------------------------------------------------------------------------------
 
-    @query(48)
+    @query(48, KeyRole.READ_ONLY)
     def info(self, name: Name) -> Reply:
         """
         Reply: layout or None, number of workers, how many were ever used, how many are leased, present unit, floor in ms.
@@ -339,7 +340,7 @@ class IdWindows(Kind):
         leased = sum([1 for unit in generator.free_at.values() if unit > now])
         return tuple(layout), layout.workers, len(generator.free_at), leased, now, self.floor_ms
 
-    @query(49)
+    @query(49, KeyRole.READ_ONLY)
     def owner(self, name: Name, worker: Uint, unit: Uint) -> Reply:
         """Reply: owner of the worker at that unit, None if unknown. The last `HISTORY_MAX` windows are remembered."""
         record = self.workers.get(_key(name, worker))
@@ -349,7 +350,7 @@ class IdWindows(Kind):
                     return (owner,)
         return (None,)
 
-    @query(50)
+    @query(50, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
         """Reply: [[name, layout, workers ever used], ...] sorted by name, are there more, `lead_ms`."""
         limit = max(1, min(limit, _GENERATORS_SHOWN))

@@ -28,6 +28,7 @@ from coordlib.cbor import decode, encode
 from coordlib.errors import StaleGrant, UsageError, invariant
 from coordlib.machine.commands import (
     UINT_MAX,
+    KeyRole,
     Name,
     Reply,
     Text,
@@ -218,7 +219,7 @@ class Locks(Kind):
 
     # --- commands -----------------------------------------------------------------------------------------
 
-    @command(16)
+    @command(16, KeyRole.CLIENT)
     def acquire(self, lock: Name, wait: bool = True) -> Reply:
         """
         Take a lock, or wait for it. The acquisition is known by the session and sequence of this command.
@@ -231,7 +232,7 @@ class Locks(Kind):
     def _check_acquire(self, lock: bytes, wait: bool) -> None:
         self._admit([lock], wait, _PLAIN)
 
-    @command(19)
+    @command(19, KeyRole.CLIENT)
     def claim(self, locks: Sequence[Name], wait: bool = True, permits: Uint = 1, delay_ms: Uint = 0) -> Reply:
         """`acquire` for all of these locks or none, with `Terms`."""
         terms = Terms(permits, delay_ms)
@@ -287,7 +288,7 @@ class Locks(Kind):
                 place = max(place, len(lock.waiters))
         return is_free, new.token, place
 
-    @command(17)
+    @command(17, KeyRole.CLIENT)
     def release(self, lock: Name, acquisition: Uint) -> Reply:
         """
         End an acquisition of this session, whether it holds the lock or waits. Never an error, never another acquisition.
@@ -314,7 +315,7 @@ class Locks(Kind):
             self.context.withdraw(acquisition)
         return state
 
-    @command(22)
+    @command(22, KeyRole.CLIENT)
     def seize(self, lock: Name) -> Reply:
         """
         Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token.
@@ -329,7 +330,7 @@ class Locks(Kind):
         self._evict(holders)
         return (True, holders[0].token) if holders else (False, 0)
 
-    @command(20)
+    @command(20, KeyRole.CLIENT)
     def revoke(self, lock: Name) -> Reply:
         """
         Demand a lock back from all its holders, and end its delays. Reply: the token of the newest holder, or 0.
@@ -342,7 +343,7 @@ class Locks(Kind):
         self._evict([holder for holder in holders if holder.until_ms])
         return (holders[-1].token if holders else 0,)
 
-    @command(21, is_internal=True)
+    @command(21, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
         """End delays whose time is over."""
         due = [each for each in self._delayed[:_DELAYS_ENDED_MAX] if each[0] <= self.context.now_ms]
@@ -433,7 +434,7 @@ class Locks(Kind):
 
     # --- queries ------------------------------------------------------------------------------------------
 
-    @query(18)
+    @query(18, KeyRole.READ_ONLY)
     def acquisition(self, lock: Name, session: Uint, sequence: Uint) -> Reply:
         """What an acquisition is. A caller can wait until it is no longer queued. Reply: state, token, place in the queue."""
         found = self._find(lock, session, sequence)
@@ -448,7 +449,7 @@ class Locks(Kind):
         found = self._find(lock, session, sequence)
         return found is not None and not found.token
 
-    @query(16)
+    @query(16, KeyRole.READ_ONLY)
     def info(self, lock: Name) -> Reply:
         """
         Reply: [session, owner, token, since ms, state] of the oldest holder or None, [[session, owner], ...] of the first
@@ -458,7 +459,7 @@ class Locks(Kind):
         shown = [self._row(waiter)[:2] for waiter in islice(held.waiters, _CONTENDERS_SHOWN)]
         return held.holder and self._row(held.holder), shown, len(held.waiters)
 
-    @query(17)
+    @query(17, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
         """Reply: [[lock, session, owner, token, since ms, state, waiters], ...] sorted by name, are there more."""
         limit = max(1, min(limit, _LOCKS_SHOWN))
@@ -470,7 +471,7 @@ class Locks(Kind):
                 rows.append((name, *self._row(held.holder), len(held.waiters)))
         return rows, False
 
-    @query(19)
+    @query(19, KeyRole.READ_ONLY)
     def contenders(self, lock: Name) -> Reply:
         """Reply: [[owner, state, token, ms held], ...] of the first holders, and then of the first waiters."""
         context, held = self.context, self.table.get(lock) or LockState()
@@ -485,7 +486,7 @@ class Locks(Kind):
         ]
         return (rows,)
 
-    @query(20)
+    @query(20, KeyRole.READ_ONLY)
     def obstacle(self, locks: Sequence[Name], permits: Uint) -> Reply:
         """
         Reply: None if an acquisition with these permits would be granted now. Otherwise [lock, session, owner, state, token] of
@@ -499,7 +500,7 @@ class Locks(Kind):
                 )
         return (None,)
 
-    @query(22)
+    @query(22, KeyRole.READ_ONLY)
     def pinning(self, resources: Sequence[Text]) -> Reply:
         """Reply: [[gtid, resource, node, branch], ...] of the oldest branches in these resources that pin a lock."""
         rows = (decode(record)[:-1] for _, record in self.pins.items())

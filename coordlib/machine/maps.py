@@ -19,6 +19,7 @@ from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageEr
 from coordlib.machine.commands import (
     INT_RANGE,
     Int,
+    KeyRole,
     Name,
     Reply,
     Topics,
@@ -116,12 +117,12 @@ class Maps(Kind):
 
     # --- commands -----------------------------------------------------------------------------------------
 
-    @command(32)
+    @command(32, KeyRole.CLIENT)
     def put(self, name: Name, key: Key, value: Value) -> Reply:
         """Reply: revision."""
         return self._make({name: {key: value}})
 
-    @command(33)
+    @command(33, KeyRole.CLIENT)
     def insert(self, name: Name, key: Key, value: Value) -> Reply:
         """
         Set a key that is not there. Reply: revision.
@@ -134,7 +135,7 @@ class Maps(Kind):
             raise _exists(present)
         return self._make({name: {key: value}})
 
-    @command(34)
+    @command(34, KeyRole.CLIENT)
     def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> Reply:
         """Reply: present value, was it inserted, revision."""
         present = self._record(name, key)
@@ -142,17 +143,17 @@ class Maps(Kind):
             return present[_PREFIX:], False, self.context.index
         return value, True, *self._make({name: {key: _with_ttl(value, ttl_ms)}})
 
-    @command(35)
+    @command(35, KeyRole.CLIENT)
     def delete(self, name: Name, key: Key) -> Reply:
         """Reply: was it there, revision."""
         return self._remove(name, key) is not None, self.context.index
 
-    @command(36)
+    @command(36, KeyRole.CLIENT)
     def pop(self, name: Name, key: Key) -> Reply:
         """Reply: value or None, revision."""
         return self._remove(name, key), self.context.index
 
-    @command(37)
+    @command(37, KeyRole.CLIENT)
     def popitem(self, name: Name) -> Reply:
         """Remove the item with the smallest key. Reply: key, value, revision; no key and no value if the map is empty."""
         table = self.maps.get(name)
@@ -161,12 +162,12 @@ class Maps(Kind):
         key, _ = next(table.items())  # a map exists while it has a key
         return key, self._remove(name, key), self.context.index
 
-    @command(38)
+    @command(38, KeyRole.CLIENT)
     def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> Reply:
         """Set all of the keys or none. Reply: revision."""
         return self._make({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
 
-    @command(39)
+    @command(39, KeyRole.CLIENT)
     def clear(self, name: Name) -> Reply:
         """
         Remove all keys. Reply: how many there were, revision.
@@ -193,7 +194,7 @@ class Maps(Kind):
             self._announce(name, None)
         return count, index
 
-    @command(40)
+    @command(40, KeyRole.CLIENT)
     def compare_and_set(
         self, name: Name, key: Key, expected: Value | None, new: Value | None, ttl_ms: Uint | None = None
     ) -> Reply:
@@ -208,7 +209,7 @@ class Maps(Kind):
             return False, current, self.context.index
         return True, None, *self._make({name: {key: _with_ttl(new, ttl_ms)}})
 
-    @command(41)
+    @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
         """
         Say how much history a map keeps, also when it has no keys. None: as much as the limits say. Reply: revision.
@@ -235,7 +236,7 @@ class Maps(Kind):
         if others >= 2 * self.context.limits.maps_max:
             raise exceeded("maps_max", self.context.limits.maps_max, others + 1)
 
-    @command(43)
+    @command(43, KeyRole.CLIENT)
     def put_expiring(
         self,
         name: Name,
@@ -287,7 +288,7 @@ class Maps(Kind):
         session = context.session if ends_with_session else 0
         context.check_room(self.growth({name: {key: _Expiring(value, ttl_ms, session)}}))
 
-    @command(44)
+    @command(44, KeyRole.CLIENT)
     def add(self, name: Name, key: Key, amount: Int, ttl_ms: Uint | None = None) -> Reply:
         """
         Add to a value that is an integer in CBOR. A key that is not there counts as 0.
@@ -345,7 +346,7 @@ class Maps(Kind):
             self._remove(name, key)
         self.expiries.discard(name, key)
 
-    @command(42, is_internal=True)
+    @command(42, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
         """Drop what is due, see `due_ms`. If it is much, another `tidy` has to follow: this one takes a few milliseconds."""
         now_ms = self.context.now_ms
@@ -527,13 +528,13 @@ class Maps(Kind):
 
     # --- queries ------------------------------------------------------------------------------------------
 
-    @query(1)
+    @query(1, KeyRole.READ_ONLY)
     def get(self, name: Name, key: Key) -> Reply:
         """Reply: value or None."""
         record = self._record(name, key)
         return (None if record is None else record[_PREFIX:],)
 
-    @query(12)
+    @query(12, KeyRole.READ_ONLY)
     def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
         """Reply: [value or None, ...], of as many of the first keys as fit into a page."""
         values: list[bytes | None] = []
@@ -546,7 +547,7 @@ class Maps(Kind):
             values.append(None if record is None else record[_PREFIX:])
         return (values,)
 
-    @query(2)
+    @query(2, KeyRole.READ_ONLY)
     def get_versioned(self, name: Name, key: Key) -> Reply:
         """Reply: value or None, create revision, mod revision, version, revision of the map."""
         record = self._record(name, key)
@@ -555,12 +556,12 @@ class Maps(Kind):
             return None, 0, 0, 0, revision
         return record[_PREFIX:], *_unpack_from(record), revision
 
-    @query(3)
+    @query(3, KeyRole.READ_ONLY)
     def contains(self, name: Name, key: Key) -> Reply:
         """Reply: is it there."""
         return (self._record(name, key) is not None,)
 
-    @query(10)
+    @query(10, KeyRole.READ_ONLY)
     def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
         """Reply: whether the key exists (with the `expected` value, if given), and the ms until its deadline or None."""
         record, expiry = self._record(name, key), self._expiry(name, key)
@@ -570,12 +571,12 @@ class Maps(Kind):
             return True, None
         return True, max(0, expiry.deadline_ms - self.context.present_ms())
 
-    @query(4)
+    @query(4, KeyRole.READ_ONLY)
     def size(self, name: Name) -> Reply:
         """Reply: number of keys."""
         return (len(self.maps.get(name, ())),)
 
-    @query(6)
+    @query(6, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
         """Reply: [[map, number of keys, size in bytes, revision], ...] sorted by name, are there more."""
         limit = max(1, min(limit, self.context.scan_items_max))
@@ -586,7 +587,7 @@ class Maps(Kind):
         ]
         return rows, len(names) > limit
 
-    @query(5)
+    @query(5, KeyRole.READ_ONLY)
     def scan(
         self,
         name: Name,
@@ -634,7 +635,7 @@ class Maps(Kind):
                 page.append(record if has_revisions else record[_PREFIX:])
         return wanted, False, page
 
-    @query(9)
+    @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> Reply:
         """Reply: number of keys at a revision. None: it is not known yet, ask again. Raises as `versions` does."""
         source = self._at(name, revision)
@@ -682,7 +683,7 @@ class Maps(Kind):
             if unused_since_ms is None or cursor.used_ms < unused_since_ms or held_bytes > CURSORS_BYTES_MAX:
                 self._cursors.pop(key).close()
 
-    @query(7)
+    @query(7, KeyRole.READ_ONLY)
     def changes(
         self,
         names: Names,
@@ -793,7 +794,7 @@ class Maps(Kind):
         _, _, record = next(history.versions(key, self._record(name, key), history.compacted))
         return record is not None and _unpack_from(record)[1] <= since
 
-    @query(8)
+    @query(8, KeyRole.READ_ONLY)
     def versions(self, name: Name, key: Key, at: Uint | None = None, limit: Uint = 1000) -> Reply:
         """
         The values that a key had, newest first.

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import ConditionFailed
-from coordlib.machine.commands import Identity, Int, Reply, Text, Word, command, query
+from coordlib.machine.commands import Identity, Int, KeyRole, Reply, Text, Word, command, query
 from coordlib.machine.effects import MembersChanged
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
@@ -103,13 +103,13 @@ class MemberRegistry(Kind):
             self.context.effects.append(MembersChanged())
         return (is_new,)
 
-    @command(10, is_internal=True)
+    @command(10, KeyRole.MEMBER, is_internal=True)
     def log_time(self, date_offset_ms: Int) -> Reply:
         """Set the date by the members' clocks. Like every entry, it also makes the elapsed time durable."""
         self.context.date_offset_ms = date_offset_ms
         return ()
 
-    @command(8, is_internal=True)
+    @command(8, KeyRole.MEMBER, is_internal=True)
     def record_disk(self, node: Text, disk_id: Identity) -> Reply:
         """
         Record the disk of a member. Reply: was it new.
@@ -126,7 +126,7 @@ class MemberRegistry(Kind):
         records[node] = records[node]._replace(disk_id=disk_id)
         return self._update(records, self.context.index if self.version else 0)
 
-    @command(104)
+    @command(104, KeyRole.MEMBER)
     def request(
         self,
         add: Sequence[tuple[Word, Word, bool]],
@@ -165,7 +165,7 @@ class MemberRegistry(Kind):
         _check(list(records.values()))
         return self._update(records, self.context.index)
 
-    @command(105, is_internal=True)
+    @command(105, KeyRole.MEMBER, is_internal=True)
     def settle(self, voters: Sequence[Word], learners: Sequence[Word]) -> Reply:
         """Note the configuration of consensus. It is committed, and the newest in the log. Reply: was anything new."""
         return self._update(self.settled(voters, learners), self.context.index)
@@ -183,19 +183,19 @@ class MemberRegistry(Kind):
                 )
         return records
 
-    @query(32)
+    @query(32, KeyRole.READ_ONLY)
     def listing(self) -> Reply:
         """Reply: [[node, endpoint, disk id], ...], sorted by node."""
         return (self.all(),)
 
-    @query(33)
+    @query(33, KeyRole.READ_ONLY)
     def date(self) -> Reply:
         """Reply: the date in ms since 1970. The leader replies with the present one, others with that of the last entry."""
         context = self.context
         now_ms = context.present_ms()
         return (now_ms + context.date_offset_ms,)
 
-    @query(106)
+    @query(106, KeyRole.READ_ONLY)
     def member_list(self) -> Reply:
         """Reply: [record, ...] sorted by name, and `Context.contacts` of the member that answers."""
         contacts = self.context.contacts()

@@ -5,7 +5,7 @@ from typing import Any
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import invariant
-from coordlib.machine.commands import Reply, Text, Uint, Word, command, query
+from coordlib.machine.commands import KeyRole, Reply, Text, Uint, Word, command, query
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.table import BytesTable
@@ -28,7 +28,7 @@ class Services(Kind):
         self._by_session: dict[int, dict[str, None]] = {}
         self._by_name: dict[str, dict[int, None]] = {}
 
-    @command(72)
+    @command(72, KeyRole.CLIENT)
     def register(self, service: Word, instance: Text) -> Reply:
         """
         Have the session host a service until it ends or unregisters it. Reply: is it new.
@@ -56,12 +56,12 @@ class Services(Kind):
         if len(self.table) >= limits.services_max:
             raise exceeded("services_max", limits.services_max, len(self.table) + 1)
 
-    @command(73)
+    @command(73, KeyRole.CLIENT)
     def unregister(self, service: Word) -> Reply:
         """Reply: was it registered."""
         return (self._remove(self.context.session, service),)
 
-    @query(72)
+    @query(72, KeyRole.READ_ONLY)
     def listing(
         self, service: Word | None = None, after: tuple[Word, Uint] | None = None, limit: Uint = 1000
     ) -> Reply:

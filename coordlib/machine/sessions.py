@@ -16,6 +16,7 @@ from coordlib.cbor import decode, encode
 from coordlib.errors import Overloaded, RemoteProtocolError, SessionExpired, UsageError, invariant
 from coordlib.machine.commands import (
     Identity,
+    KeyRole,
     Reply,
     StaleRequest,
     Text,
@@ -128,7 +129,7 @@ class Sessions(Kind):
 
     # --- commands -----------------------------------------------------------------------------------------
 
-    @command(1, needs_session=False)
+    @command(1, KeyRole.CLIENT, needs_session=False)
     def open(self, nonce: Identity, ttl_ms: Ttl, owner: Text) -> Reply:
         """Open a session. The same nonce finds the same session while it is alive. Reply: session."""
         context = self.context
@@ -146,18 +147,18 @@ class Sessions(Kind):
         if len(self._live) >= maximum and nonce not in self._nonces:
             raise exceeded("sessions_max", maximum, len(self._live) + 1)
 
-    @command(2)
+    @command(2, KeyRole.CLIENT)
     def close(self) -> Reply:
         """End the session that sends this, and free all that it holds."""
         self.end([self.context.session], "closed")
         return ()
 
-    @command(3, is_internal=True)
+    @command(3, KeyRole.MEMBER, is_internal=True)
     def expire(self, sessions: Sequence[Uint]) -> Reply:
         """End those of the sessions that are alive. Reply: how many were."""
         return (self.end(sessions, "expired"),)
 
-    @command(4, is_internal=True)
+    @command(4, KeyRole.MEMBER, is_internal=True)
     def checkpoint(self, remaining: Sequence[tuple[Uint, Remaining]]) -> Reply:
         """Record what is left of the TTL of sessions: (session, ms); -1 for the full TTL."""
         for id, remaining_ms in remaining:

@@ -26,6 +26,7 @@ from coordlib.errors import RevisionCompacted, UsageError, VersionConflict, inva
 from coordlib.machine.commands import (
     UINT_MAX,
     Identity,
+    KeyRole,
     Name,
     Reply,
     Topics,
@@ -197,7 +198,7 @@ class Streams(Kind):
 
     # --- commands -----------------------------------------------------------------------------------------
 
-    @command(88)
+    @command(88, KeyRole.CLIENT)
     def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = 0) -> Reply:
         """
         Append events to a stream. Reply: version and position of the last one, revision.
@@ -227,7 +228,7 @@ class Streams(Kind):
     def _check_append(self, stream: bytes, expected: int, events: Events, digest: int) -> None:
         self.context.check_room(self.growth(_changes_of(stream, events, digest)))
 
-    @command(89)
+    @command(89, KeyRole.CLIENT)
     def delete(self, stream: Name, expected: Expected = ANY) -> Reply:
         """
         Hide the events of a stream from all queries. Reply: version it had, revision.
@@ -245,7 +246,7 @@ class Streams(Kind):
             self.deleted.put(stream, version.to_bytes(8))
         return version, self.context.index
 
-    @command(90)
+    @command(90, KeyRole.CLIENT)
     def retain(self, events: Uint, age_ms: Uint) -> Reply:
         """
         Keep only the newest events of all streams, and those that are not older than this. 0: no such limit.
@@ -256,7 +257,7 @@ class Streams(Kind):
         self._drop_old()
         return (with_gaps(self.gaps, self.first),)
 
-    @command(91, is_internal=True)
+    @command(91, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
         """Drop the events that have become too old, as an append does. The leader logs this while a disk is nearly full."""
         if self.next not in self.times:
@@ -345,7 +346,7 @@ class Streams(Kind):
 
     # --- queries ------------------------------------------------------------------------------------------
 
-    @query(88)
+    @query(88, KeyRole.READ_ONLY)
     def read(
         self,
         stream: Name,
@@ -399,7 +400,7 @@ class Streams(Kind):
     ) -> bool:
         return after >= self._version(stream)
 
-    @query(89)
+    @query(89, KeyRole.READ_ONLY)
     def feed(
         self,
         after: Uint = 0,
@@ -444,7 +445,7 @@ class Streams(Kind):
         except RevisionCompacted:
             return False
 
-    @query(90)
+    @query(90, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
         """Reply: [[stream, version, position of its last event], ...] sorted by name, are there more."""
         limit = max(1, min(limit, self.context.scan_items_max))
@@ -456,12 +457,12 @@ class Streams(Kind):
             rows.append((name, end.version, with_gaps(self.gaps, end.position())))
         return rows, False
 
-    @query(91)
+    @query(91, KeyRole.READ_ONLY)
     def span(self) -> Reply:
         """Reply: position of the oldest event that is kept, of the newest event, the arguments of `retain`, and the gaps."""
         return with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps
 
-    @query(92)
+    @query(92, KeyRole.READ_ONLY)
     def scan(
         self,
         after: Uint,
@@ -500,7 +501,7 @@ class Streams(Kind):
         wanted = self._wanted(position, events, category, types)
         return self.context.index, after, with_gaps(gaps, position), wanted[::-1]
 
-    @query(93)
+    @query(93, KeyRole.READ_ONLY)
     def receipt(self, stream: Name, id: Identity) -> Reply:
         """Reply: digest of the append with this id, version and position of its last event. All 0: it is not remembered."""
         return self._receipt(stream, id)

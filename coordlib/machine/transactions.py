@@ -37,6 +37,7 @@ from coordlib.machine.commands import (
     WRITES,
     ConditionPart,
     Identity,
+    KeyRole,
     Name,
     QueryPart,
     Reply,
@@ -139,7 +140,7 @@ class Transactions(Kind):
 
     # --- commands -----------------------------------------------------------------------------------------
 
-    @command(64)
+    @command(64, KeyRole.CLIENT)
     def decide(
         self,
         gtid: Annotated[bytes, _check_gtid],
@@ -220,7 +221,7 @@ class Transactions(Kind):
         elif otherwise is not None:
             self._changes(otherwise, participants)
 
-    @command(65)
+    @command(65, KeyRole.CLIENT)
     def resolve(self, gtid: Identity) -> Reply:
         """
         Return the outcome of a transaction. If nothing was decided, it is aborted now, for ever.
@@ -235,7 +236,7 @@ class Transactions(Kind):
             outcome = self._abort(gtid, "resolved")
         return outcome[:3]
 
-    @command(69)
+    @command(69, KeyRole.CLIENT)
     def pin(self, gtid: Identity, participants: Participants, guards: Guards) -> Reply:
         """
         Let these locks not pass on until these prepared branches are forgotten, whatever the outcome is.
@@ -251,14 +252,14 @@ class Transactions(Kind):
         self.context.pin(guards, gtid, participants)
         return ()
 
-    @command(66)
+    @command(66, KeyRole.CLIENT)
     def forget(self, branches: Annotated[Sequence[tuple[Identity, Branch]], "tx_writes_max"]) -> Reply:
         """Record that branches (gtid, branch) have carried out the decision. Reply: how many were pending."""
         count = sum([self._clear(gtid, branch) for gtid, branch in branches])
         self._tidy()
         return (count,)
 
-    @command(67)
+    @command(67, KeyRole.CLIENT)
     def heuristic(self, gtid: Identity, branch: Branch, outcome: Text, person: Text) -> Reply:
         """
         Record that a branch came to an outcome of its own. It is kept for people to see, and no longer pending.
@@ -278,7 +279,7 @@ class Transactions(Kind):
             del self._noted[oldest]
         return (self._clear(gtid, branch),)
 
-    @command(68)
+    @command(68, KeyRole.MEMBER)
     def skip(self, horizon_ms: Time) -> Reply:
         """
         After a restore from a backup: conclude nothing about gtids without a record that were minted before the horizon.
@@ -298,7 +299,7 @@ class Transactions(Kind):
         self.horizon_ms = max(self.horizon_ms, horizon_ms)
         return self.horizon_ms, is_raised
 
-    @command(70)
+    @command(70, KeyRole.CLIENT)
     def catch_up(self, time_ms: Time) -> Reply:
         """Move transaction time forward to this time, unless it is later already."""
         self.offset_ms += max(0, time_ms - self.now_ms)
@@ -306,7 +307,7 @@ class Transactions(Kind):
 
     # --- queries ------------------------------------------------------------------------------------------
 
-    @query(68)
+    @query(68, KeyRole.READ_ONLY)
     def read(self, conditions: Conditions = (), question: QueryPart | None = None) -> Reply:
         """
         Read for a transaction: any query, and whether everything that it has read before still holds.
@@ -320,7 +321,7 @@ class Transactions(Kind):
             results = asked.function(self.context.kinds[asked.kind], *args)
         return self._failed_condition(conditions), self.context.index, *results
 
-    @query(69)
+    @query(69, KeyRole.READ_ONLY)
     def clock(self) -> Reply:
         """
         Reply: transaction time in ms, longest life of a transaction in ms, horizon in ms.
@@ -334,7 +335,7 @@ class Transactions(Kind):
             now_ms = max(now_ms, context.leader_clock())
         return now_ms + self.offset_ms, context.limits.tx_lifetime_ms, self.horizon_ms
 
-    @query(64)
+    @query(64, KeyRole.READ_ONLY)
     def state(self, gtid: Identity) -> Reply:
         """
         Reply: `TxStatus`, reason, revision, is the initiator's session alive, transaction time in ms, pending participants as
@@ -348,12 +349,12 @@ class Transactions(Kind):
         is_alive = self.context.is_alive(int.from_bytes(gtid[6:14]))
         return *outcome[:3], is_alive, self.now_ms, outcome.pending, notes
 
-    @query(70)
+    @query(70, KeyRole.READ_ONLY)
     def is_alive(self, session: Uint) -> Reply:
         """Reply: whether the session is still open."""
         return (self.context.is_alive(session),)
 
-    @query(65)
+    @query(65, KeyRole.READ_ONLY)
     def listing(
         self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False
     ) -> Reply:
@@ -378,7 +379,7 @@ class Transactions(Kind):
             rows.append((gtid, *outcome[:3], outcome.pending))
         return rows, len(gtids) > len(rows)
 
-    @query(66)
+    @query(66, KeyRole.READ_ONLY)
     def heuristics_listing(self, after: tuple[Identity, Branch] | None = None, limit: Uint = 1000) -> Reply:
         """Reply: [[gtid, branch, outcome, person, date in ms], ...] sorted by gtid and branch, are there more."""
         limit = max(1, min(limit, _ROWS_MAX))

@@ -91,7 +91,8 @@ class TransportSettings:
 
     Keys are raw 32-byte Curve25519 keys, the same for all members. `server_*` is the pair of accepting
     sockets, `client_*` that of connecting sockets. A transport must refuse every client key that is not in
-    `keys`. During a change of secret there are several sets: all are accepted, and the first is tried first.
+    `keys`. During a change of secret there are several sets: all are accepted, and the first is tried first. `server_secret`
+    is empty in a process with a client key, which never listens.
 
     A connection is probed every `heartbeat_interval_ms`, and is lost if no answer comes within `heartbeat_timeout_ms`.
     Routes may be probed more rarely.

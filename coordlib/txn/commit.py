@@ -30,6 +30,7 @@ from coordlib.errors import (
     DefiniteError,
     HeuristicOutcome,
     LockLost,
+    PermissionDenied,
     ResourceNotTwoPhase,
     TransactionAborted,
     TransactionConflict,
@@ -436,6 +437,8 @@ def _read_decision(tx: TransactionRecord, reply: bytes) -> CommitResult:
 def _not_decided(tx: TransactionRecord, error: CoordError) -> CoordError:
     if isinstance(error, UsageError) and "limit" in error.details:  # running it again would not help
         return UsageError(f"the transaction was rolled back, because {error}", **error.details)
+    if isinstance(error, PermissionDenied):
+        return PermissionDenied(f"the transaction was rolled back, because {error}", **error.details)
     return _aborted(tx, error.code, f"the cluster did not take the decision: {error}", error)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from coordlib.errors import AuthenticationError, RemoteProtocolError
 
 __all__ = [
+    "ExpiredKey",
     "MalformedFrame",
     "MalformedMessage",
     "ReplayedFrame",
@@ -61,6 +62,12 @@ class WrongSecret(AuthenticationError):
     """The two sides have no cluster secret in common."""
 
     code = "wrong-secret"
+
+
+class ExpiredKey(AuthenticationError):
+    """The peer's client key is authentic, but has expired."""
+
+    code = "expired-key"
 
 
 class WrongCluster(AuthenticationError):

@@ -97,7 +97,8 @@ def check(settings: TransportSettings) -> None:
             "the zmq transport needs keys: give the cluster a secret (`coordlib keys new` prints one)"
         )
     for keys in settings.keys:
-        for key in (keys.server_public, keys.server_secret, keys.client_public, keys.client_secret):
+        secret = (keys.server_secret,) if keys.server_secret else ()  # only a process that listens has one
+        for key in (keys.server_public, *secret, keys.client_public, keys.client_secret):
             if len(key) != _KEY_SIZE:
                 raise ConfigError(f"a key must have {_KEY_SIZE} bytes, not {len(key)}")
     for name in (

@@ -198,6 +198,8 @@ class ClusterBase:
         Args:
             endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others. By default
                 COORDLIB_ENDPOINTS, or those in COORDLIB_MEMBERS.
+            secret: A client key from `coordlib keys client`, or the cluster secret. While the secret is being changed: a
+                list, the newest first. An operation that the key does not allow raises PermissionDenied.
             heartbeat, election_timeout: Those of the members. `session_ttl` must outlast an election.
             start_timeout: By default 10 seconds.
             name: For `coordlib status` and the owners of locks; by default made from the process id.
@@ -439,5 +441,6 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
 
 def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> None:
     # Only for the errors. The start derives the keys again: a handle that never starts must not keep them.
-    ClusterKeys.from_secrets(settings.secrets, settings.cluster).wipe()
+    is_client = isinstance(settings, ClientSettings)
+    ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=is_client).wipe()
     find_transport(settings.transport)

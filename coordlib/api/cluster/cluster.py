@@ -684,6 +684,7 @@ class Cluster(ClusterBase):
 
         Raises:
             UsageError: There is no transaction, or it has a resource that cannot prepare.
+            PermissionDenied: This process has a read-only key.
         """
         return self._node.run(export_gen(current_scope(self._node), name))
 

@@ -166,6 +166,7 @@ class Registrar:
             stopping.wait(backoff(attempts, RETRY_SECONDS, RETRY_SECONDS_MAX))
             if stopping.is_set() or driver is not self._driver or driver.start_error:
                 return
-            if driver.view.session_id:
+            # A read-only client never has a session, and the attempt logs why it cannot succeed.
+            if driver.view.session_id or driver.read_only_claims:
                 self.register_pending()
                 attempts += 1

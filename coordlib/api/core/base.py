@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from coordlib.eventual.replica import Replica
+    from coordlib.wire.keys import Claims
 
 __all__ = [
     "ABSENT",
@@ -208,6 +209,8 @@ class NodeDriver(RequestDriver, Protocol):
     """What has stopped it since."""
     replica: Replica
     """Of the eventual maps. It can be replaced until `begin`."""
+    read_only_claims: Claims | None
+    """Those of its key, if that is read-only."""
 
     @property
     def view(self) -> SessionView: ...

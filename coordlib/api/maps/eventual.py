@@ -197,6 +197,9 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
         replica, contents = self._open()
+        # Members refuse these changes, too, but the caller does not wait for their answer.
+        if (claims := self._node.driver.read_only_claims) is not None:
+            raise claims.denial("writing to an eventual map")
         return replica.write(contents, encode_key(key), change)
 
     def __setitem__(self, key: K, value: V) -> None:

@@ -63,9 +63,11 @@ class _Keys:
     def __init__(self, node: Node) -> None:
         settings = node.observer_settings
         assert settings is not None
-        keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
-        self.all = [epoch.export_mac for epoch in keys.epochs]
+        keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=True)
+        self.all = [epoch.export_mac for epoch in keys.epochs if epoch.export_mac is not None]
         keys.wipe()
+        if keys.read_only_claims is not None:
+            raise keys.read_only_claims.denial("exporting or joining a transaction")
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         pass

@@ -44,6 +44,8 @@ class GtidSource:
 
     def session_gen(self) -> OpGen[int]:
         """Wait until this process has a session, and return its id, which makes gtids unique."""
+        if (claims := self._node.driver.read_only_claims) is not None:
+            raise claims.denial("a transaction with databases or services")
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
         while not (session := self._node.driver.view.session_id):
             if self._node.clock() >= deadline_ms:

@@ -63,6 +63,7 @@ class ClientKernel:
     Args:
         process: Identifies the process for the members of its host: see `SessionOwners`. "": it cannot be identified.
         used_cluster: The cluster whose data the application may remember from an earlier client.
+        is_read_only: Whether this client has a read-only key.
 
     Attributes:
         nearest: The member of this host; "": there is none.
@@ -88,15 +89,16 @@ class ClientKernel:
         wants_session: bool = True,
         process: str = "",
         used_cluster: bytes = b"",
+        is_read_only: bool = False,
     ) -> None:
         self.node_id = name
         self.out = Effects(group or 0)
         self.shard_count = 0 if group is None else place_of(group)[1]
         self.mismatches: dict[str, str] = {}
-        self.session = SessionClient(timing, tuning, name, random_bytes)
+        self.session = SessionClient(timing, tuning, name, random_bytes, is_read_only=is_read_only)
         self.calls = Calls(self, self.out, random_bytes, tuning.calls_pending_max)
         self.local = LocalClient(self.out, tuning, choice=int.from_bytes(random_bytes(4), "big"))
-        self.gossip = ClientGossip(self, self.out, replica, tuning)
+        self.gossip = ClientGossip(self, self.out, replica, tuning, is_read_only=is_read_only)
         self.copies = Copies(self.out, self.local, tuning.requests_pending_max)
         self.nearest = ""
         self.leaders_named: dict[str, str] = {}

@@ -3,19 +3,24 @@ The connections that other nodes open to a member: their handshakes, and who is 
 
 A new connection starts with `Acceptor._admit` as its handler. That method decides whether the peer is a member or a client,
 and installs the kernel's handler for that role, so later frames reach the kernel without further checks. Whatever could
-change the decision resets the handler, and the next frame is checked again.
+change the decision resets the handler, and the next frame is checked again. The exception is a client with a client key:
+its handler passes each batch through `permissions.screen` first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from coordlib.errors import ProtocolError
 from coordlib.node.common.connection import Batch, FaultLog, MemberListener, PeerConnection
+from coordlib.node.common.permissions import screen
+from coordlib.node.common.timers import NEVER
 from coordlib.transport.base import FrameTransport
 from coordlib.wire.channel import Channel, Opened, RejectFrame, Responder
-from coordlib.wire.faults import SealBroken
+from coordlib.wire.faults import ExpiredKey, SealBroken
+from coordlib.wire.keys import Claims
 from coordlib.wire.quarantine import Quarantine
 from coordlib.wire.schema import decode_messages
 
@@ -32,6 +37,7 @@ class Acceptor:
     Args:
         name: The name of this member.
         on_restart: Called with the name of a member that connects from a new process.
+        wall_clock: Returns the date in ms since 1970.
 
     Attributes:
         connections: The connections that have completed a handshake, by route.
@@ -45,6 +51,7 @@ class Acceptor:
         kernel: MemberListener,
         faults: FaultLog,
         on_restart: Callable[[str], None],
+        wall_clock: Callable[[], int],
     ) -> None:
         self.connections: dict[bytes, PeerConnection[bytes]] = {}
         self._name = name
@@ -53,6 +60,8 @@ class Acceptor:
         self._kernel = kernel
         self._faults = faults
         self._on_restart = on_restart
+        self._wall_clock = wall_clock
+        self._next_expiry_ms = NEVER  # no key of an admitted client expires before this date
         self._quarantine = Quarantine()
         # By member: the incarnation of its newest run, and the number of that run's newest HELLO.
         self._incarnations: dict[str, tuple[int, int]] = {}
@@ -87,7 +96,9 @@ class Acceptor:
 
     def _add(self, route: bytes, channel: Channel) -> None:
         connections = self.connections
-        connections.pop(route, None)
+        previous = connections.pop(route, None)
+        if previous is not None and previous.channel.claims != channel.claims:
+            self.drop(route)  # another key must not inherit what the kernel knows about the route
         while len(connections) >= CONNECTIONS_MAX:
             oldest = next(iter(connections.values()))
             if oldest.was_used:  # it gets a second chance, at the end of the queue
@@ -135,8 +146,36 @@ class Acceptor:
             detached = kernel.client_attached(route, connection.channel.peer.node)
             if detached in self.connections:
                 self._reset(self.connections[detached])
-        connection.handler = kernel.client_messages
-        kernel.client_messages(route, messages, now)
+        claims = connection.channel.claims
+        connection.handler = kernel.client_messages if claims is None else partial(self._screen, claims)
+        if claims is not None and claims.expires_ms:
+            self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
+            self.drop_expired(now)  # the key may have expired since the HELLO
+        if route in self.connections:
+            connection.handler(route, messages, now)
+
+    def _screen(self, claims: Claims, route: bytes, messages: Batch, now: int) -> None:
+        """Give the kernel the messages that a client key allows, and refuse the others."""
+        allowed, denials = screen(claims, messages)
+        for error, answer in denials:
+            self._faults.report(claims.name, error.code, f"refused a client: {error.message}", now)
+            self._kernel.send_client(route, answer)
+        self._kernel.client_messages(route, allowed, now)
+
+    def drop_expired(self, now: int) -> None:
+        """Disconnect the clients whose keys have expired."""
+        if self._next_expiry_ms == NEVER or (wall_ms := self._wall_clock()) < self._next_expiry_ms:
+            return
+        self._next_expiry_ms = NEVER
+        for route, connection in list(self.connections.items()):
+            claims = connection.channel.claims
+            if claims is not None and claims.has_expired(wall_ms):
+                text = f"disconnected {connection.channel.peer.node!r}, because its key {claims.name!r} has expired"
+                self._faults.report(claims.name, ExpiredKey.code, text, now)
+                self._transport.drop_route(route)
+                self.drop(route)
+            elif claims is not None and claims.expires_ms:
+                self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
 
     def _admit_member(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
         kernel, channel = self._kernel, connection.channel

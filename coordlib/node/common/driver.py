@@ -188,7 +188,9 @@ class BaseDriver(Generic[K]):
         self.name = name
         self._shard_text = f" (shard {place_of(settings.group)[0]})" if settings.group else ""
         # Before anything is opened: an error here leaves no port and no file open.
-        self._keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
+        self._keys = ClusterKeys.from_secrets(
+            settings.secrets, settings.cluster, is_client=isinstance(settings, ClientSettings)
+        )
         self._make_transport = find_transport(settings.transport)
         self._needs_keys = getattr(self._make_transport, "needs_keys", True)
         load_cryptography()  # here, because no thread of ours imports a module
@@ -384,7 +386,9 @@ class BaseDriver(Generic[K]):
         """Only a member has a `disk_id`."""
         assert self._transport is not None
         identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
-        return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom)
+        return Links(
+            self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock
+        )
 
     def _close(self) -> None:
         """Close everything. An error does not keep the others open."""

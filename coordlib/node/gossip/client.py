@@ -37,10 +37,13 @@ class ClientGossip(Gossip):
         preferred: The member to use whenever it is connected and not being avoided. It may be changed at any time.
     """
 
-    def __init__(self, node: CallNode, out: Effects, replica: Replica, tuning: Tuning) -> None:
+    def __init__(
+        self, node: CallNode, out: Effects, replica: Replica, tuning: Tuning, *, is_read_only: bool = False
+    ) -> None:
         # A client cannot know more than its member does, so the two of them count as a majority.
         super().__init__(node, out, replica, Horizon(replica, tuning.eventual_memory_ms, quorum=lambda: 2))
         self.preferred = ""
+        self._is_read_only = is_read_only
         self._member = ""  # the member in use
         self._chosen_ms = 0
         self._avoided: dict[
@@ -177,6 +180,8 @@ class ClientGossip(Gossip):
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
         peer = self._peers[source]
         if source == self._member and (query := self._answerable_query(peer, is_overdue)):
+            if self._is_read_only:
+                peer.has = self.replica.log.last  # it may not even pass on what another member has sent
             is_urgent = is_overdue or self._has_unreported_flush(peer)
             self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
 

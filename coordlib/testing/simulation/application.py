@@ -35,7 +35,7 @@ from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 from coordlib.testing.simulation.threads import Stalled, ThreadScheduler
 from coordlib.testing.simulation.world import World
-from coordlib.wire.keys import generate_secret
+from coordlib.wire.keys import Claims, generate_secret
 
 __all__ = ["Application", "SimulatedDriver", "Simulation", "SimulationFailed", "Summary", "simulate"]
 
@@ -108,6 +108,7 @@ class SimulatedDriver:
         self.start_error: CoordError | None = None
         self.fatal: CoordError | None = None
         self.replica = process.replica
+        self.read_only_claims: Claims | None = None
         self._scheduler = scheduler
         self._process = process
         self.has_left = False  # the code has closed the node, and continues without it

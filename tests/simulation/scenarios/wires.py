@@ -320,7 +320,7 @@ class _PlainChannel(Channel):
     """Its frames are the plaintext after a token that identifies the handshake."""
 
     def __init__(self, peer: ChannelIdentity, token: bytes, hello_number: int = 0) -> None:
-        self.peer, self.hello_number, self.epoch_id = peer, hello_number, b""
+        self.peer, self.hello_number, self.epoch_id, self.claims = peer, hello_number, b"", None
         self.prefix = prefix = b"D" + token
         self.seal = lambda plaintext: prefix + plaintext
         self.open = lambda frame: frame.removeprefix(prefix)
