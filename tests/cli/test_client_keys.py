@@ -53,6 +53,10 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
     writer.stream("s").append(("Created", {"n": 1}))
     with coordlib.connect(secret=cli("keys client dashboard --read-only")) as reader:
         assert reader.is_ready()
+        assert list(reader.metrics().collect())
+        view = reader._node.driver.view
+        first_promise_ms = view.valid_until_ms
+        until(lambda: view.valid_until_ms > first_promise_ms)  # its keep-alives are answered
         assert reader.map("m")["k"] == reader.map("m", consistency="sequential")["k"] == 1
         assert len(list(reader.stream("s").read())) == 1
         with reader.transaction():
