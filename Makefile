@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo shop shop-faults test test-slow versions lint docs bench simulate simulate-http mutants conditions kill9 bank duplicates nemesis powercuts database-crashes clean
+.PHONY: demo shop shop-faults test test-slow versions lint docs bench soak simulate simulate-http mutants conditions kill9 bank duplicates nemesis powercuts database-crashes clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -68,6 +68,12 @@ docs: $(VENV)/.extra-docs
 # ARGS="put lock" measures only these; ARGS=--publish writes the figures into README.md and docs/.
 bench: $(STAMP)
 	@$(PY) -m benchmarks $(ARGS)
+
+# A mixed load at a modest rate. Fails unless the memory, descriptors and disk of each member level off.
+# Writes build/soak.svg. ARGS=--publish writes the plot of docs/operate/sizing.md instead.
+soak: MINUTES = 30
+soak: $(STAMP)
+	@$(PY) -m benchmarks.soak --minutes $(MINUTES) $(ARGS)
 
 # SEEDS: a number of seeds or a range (100-200). TWICE: how many seeds run again, in another process, to compare the traces.
 SEEDS ?= 1000

@@ -8,4 +8,5 @@
     shop          an order over two web services, with coordlib and by hand
     loads         ways to call an operation and time it
     report        the tables and the plot
+    soak          `make soak`: do memory, descriptors and disk level off under a long load?
 """

@@ -116,30 +116,35 @@ class CoordlibServers:
     Attributes:
         address: The arguments of `coordlib.connect`.
         connect, connect_async: Make a client, in a worker.
+        directories: The `data_dir` of each member.
     """
 
     def __init__(self, stage: Stage) -> None:
         members, secret = free_endpoints(["n1", "n2", "n3"]), generate_secret(os.urandom)
         parent = Path(tempfile.mkdtemp(dir=stage.directory))
-        self._directories = {name: parent / name for name in members}
+        self.directories = {name: parent / name for name in members}
         starts = []
-        for name, directory in self._directories.items():
+        for name, directory in self.directories.items():
             stage.callback(kill_member, directory)
             starts.append(
                 partial(_start_member, node=name, members=members, secret=secret, data_dir=directory)
             )
         self.applications = dict(zip(members, stage.workers(*starts), strict=True))
-        self.address = {"endpoints": list(members.values()), "cluster": "bench", "secret": secret}
+        self.address: dict[str, Any] = {
+            "endpoints": list(members.values()),
+            "cluster": "bench",
+            "secret": secret,
+        }
         self.connect = self.connect_to_follower = partial(Coordlib, self.address)  # it finds the leader
         self.connect_async = partial(AsyncCoordlib.open, self.address)
 
     def pids(self) -> list[int]:
-        return [pid for directory in self._directories.values() for pid in member_pids(directory)]
+        return [pid for directory in self.directories.values() for pid in member_pids(directory)]
 
     def kill_leader(self) -> float:
         """Kill the leading member, and then its application, which would start a new one. Return the time of the kill."""
         name = self.applications["n1"].call(_leader)
-        (pid,) = member_pids(self._directories[name])
+        (pid,) = member_pids(self.directories[name])
         killed = monotonic()
         os.kill(pid, signal.SIGKILL)
         self.applications[name].kill()

@@ -214,7 +214,7 @@ class Tuning:
     entries_retained: int = 2_000
     """
     Log entries that stay when a snapshot replaces the others: for followers that are a little behind. Large ones stay up to
-    64 MiB, or up to the size of the snapshot. While a follower gets a snapshot, any number stay, up to twice that size.
+    16 MiB, or up to half the size of the snapshot. While a follower gets a snapshot, four times as many bytes stay.
     """
     chunk_size_bytes: int = 256 * 1024
     """Size of the pieces in which snapshots are written and sent."""

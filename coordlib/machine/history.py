@@ -19,6 +19,7 @@ from coordlib.machine.table import CHUNK_BYTES, TableView
 __all__ = [
     "CHANGE_OVERHEAD_BYTES",
     "DROPS_MAX",
+    "SHRINK_BYTES_MAX",
     "ChangeFields",
     "History",
     "HistoryView",
@@ -39,6 +40,7 @@ _DROPPED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)
 LOOKAHEAD: Final = 1000  # changes: in about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes that one command drops: in about 0.2 ms
+SHRINK_BYTES_MAX: Final = 2 << 20  # freed in one step: more than the largest change adds
 _HEADER = struct.Struct(">QQQ")
 _CHANGE = struct.Struct(">QQQ")
 _revision_of = itemgetter(0)

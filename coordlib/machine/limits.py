@@ -1,6 +1,7 @@
 """The replicated limits of the state. A command that would exceed one is refused, and the error names the limit.
 
-Limits decide the outcome of commands, so they are part of the state: fixed when the cluster forms, and in every snapshot.
+Limits decide the outcome of commands, so they are part of the state: set when the cluster forms, and in every snapshot.
+Only the size of the history can be changed later, by `Maps.limit_history`.
 """
 
 from __future__ import annotations
@@ -62,9 +63,8 @@ class Limits(NamedTuple):
     session_services_max: int = 256
     tx_finished_max: int = 4_000_000  # commits without a pending participant: 11 hours at 100/s
     counters_max: int = 100_000  # that are not 0
-    history_size_bytes_max: int = (
-        256 * 1024 * 1024
-    )  # of all maps, not in `state_size_bytes_max`. The largest gives way
+    # Of all maps, and not part of `state_size_bytes_max`. The largest history gives way.
+    history_size_bytes_max: int = 16 * 1024 * 1024
     history_changes_max: int = 100_000  # kept for one map, unless it has settings of its own
     history_age_ms_max: int = 24 * 60 * 60 * 1000  # the same
     session_keys_max: int = 4096  # that end with a session; with those in `RESERVED_MAPS`, twice as many

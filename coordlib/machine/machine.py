@@ -150,7 +150,6 @@ class Machine:
             context.events = self._events
         self._context = context
         self._decoded.clear()
-        self.limits = context.limits
         self.sessions = self.kind(Sessions)
         self.lookup = self.sessions.lookup
 
@@ -159,6 +158,10 @@ class Machine:
         found = self._context.kinds[kind]
         assert isinstance(found, kind)
         return found
+
+    @property
+    def limits(self) -> Limits:
+        return self._context.limits
 
     @property
     def elapsed_ms(self) -> int:

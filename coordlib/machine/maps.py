@@ -26,17 +26,17 @@ from coordlib.machine.commands import (
     Uint,
     command,
     condition,
-    malformed,
     query,
     write,
 )
 from coordlib.machine.cursor import MapCursor
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryEntry, ExpiryIndex
 from coordlib.machine.gaps import Gaps, check_not_lost
-from coordlib.machine.history import DROPS_MAX, ChangeFields, History, Rewind
+from coordlib.machine.history import DROPS_MAX, SHRINK_BYTES_MAX, ChangeFields, History, Rewind
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.ledger import Ledger
-from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, RESERVED_MAPS, Limits, exceeded, too_large
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, RESERVED_MAPS, exceeded
+from coordlib.machine.map_arguments import Bound, HistorySize, Key, Names, Pairs, Value
 from coordlib.machine.table import BytesTable, Table, TableView
 
 __all__ = ["NAME_SEPARATOR", "VALUE_AT", "Maps"]
@@ -55,10 +55,6 @@ NAME_SEPARATOR = b"\xff"  # no UTF-8 text has this byte
 _RECENT_MAX = 1024  # changes. Only a query that is further behind looks at each of its maps
 _TOPICS_MAX = 16  # a query of more maps waits for the one topic "maps"
 
-Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
-Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
-Pairs: TypeAlias = Annotated[Mapping[Key, Value], "update_pairs_max"]
-
 
 class _Expiring(NamedTuple):
     """A new value that expires: after a ttl, with a session, or with whatever comes first."""
@@ -75,20 +71,6 @@ def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _Expiring | No
 
 Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
 """The new values, by map and key. None: the key is removed."""
-
-
-def _check_bound(value: Any, limits: Limits) -> None:
-    if type(value) is not bytes:
-        raise malformed("not bytes")
-    # One byte more than a key: `key + b"\0"` is the next one after `key`.
-    if len(value) > limits.key_size_bytes_max + 1:
-        raise too_large(
-            "a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1
-        )
-
-
-Bound: TypeAlias = Annotated[bytes, _check_bound]  # of a range of keys
-Names: TypeAlias = Annotated[bytes, "entry_size_bytes_max"]  # of maps, joined by `NAME_SEPARATOR`
 
 
 @lru_cache(maxsize=32)
@@ -236,6 +218,12 @@ class Maps(Kind):
         if others >= 2 * self.context.limits.maps_max:
             raise exceeded("maps_max", self.context.limits.maps_max, others + 1)
 
+    @command(45, KeyRole.MEMBER)
+    def limit_history(self, size_bytes: HistorySize) -> Reply:
+        """Set `history_size_bytes_max`. If the histories are larger, `tidy` shrinks them step by step."""
+        self.context.limits = self.context.limits._replace(history_size_bytes_max=size_bytes)
+        return ()
+
     @command(43, KeyRole.CLIENT)
     def put_expiring(
         self,
@@ -354,6 +342,7 @@ class Maps(Kind):
             self._end(*place)
         if self.cleared:
             self._drop_obsolete_expiries(min(self.cleared))
+        self._shrink_histories()
         dropped = 0
         for name, history in sorted(self.histories.items()):
             due_ms = history.due_ms()
@@ -379,7 +368,7 @@ class Maps(Kind):
     def due_ms(self) -> int | None:
         """The elapsed time from which on there is something to `tidy`."""
         times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.values()]]
-        if self.cleared:
+        if self.cleared or self.history_bytes > self.context.limits.history_size_bytes_max:
             times.append(self.context.now_ms)
         return min([time for time in times if time is not None], default=None)
 
@@ -855,8 +844,7 @@ class Maps(Kind):
         self.history_bytes += history.add(context.index, context.date_ms, context.now_ms, key, new, old)
         if history.count >= history.count_due:
             self.history_bytes -= history.drop_due(context.now_ms)
-        if self.history_bytes > context.limits.history_size_bytes_max:
-            self._shrink_histories()
+        self._shrink_histories()
 
     def _announce(self, name: bytes, key: bytes | None) -> None:
         """Let the queries of `changes` find a change. None: all keys were removed, and the history does not have them."""
@@ -895,8 +883,11 @@ class Maps(Kind):
         self.forgotten = max(self.forgotten, history.revision)
 
     def _shrink_histories(self) -> None:
-        """Make room for about a thousand small changes: the largest history gives way."""
-        wanted = self.context.limits.history_size_bytes_max * 1023 // 1024
+        """If the histories exceed their limit, drop the oldest changes of the largest one, to make a little room."""
+        maximum = self.context.limits.history_size_bytes_max
+        if self.history_bytes <= maximum:
+            return
+        wanted = max(maximum * 1023 // 1024, self.history_bytes - SHRINK_BYTES_MAX)
         while self.history_bytes > wanted:
             _, name = max([(history.size_bytes, name) for name, history in self.histories.items()])
             history = self.histories[name]
@@ -942,6 +933,7 @@ class Maps(Kind):
             "cursors": len(self._cursors),
             "history_changes": sum([history.count for history in self.histories.values()]),
             "history_bytes": self.history_bytes,
+            "history_bytes_max": self.context.limits.history_size_bytes_max,
         }
 
     def check_invariants(self) -> None:

@@ -26,7 +26,7 @@ NAMES = {
     "maps": "clear delete get get_versioned history items keep_history keys pop popitem put put_ending"
     " setdefault ttl update",
     "members": "change list promote replace",
-    "operating": "backup transfer",
+    "operating": "backup limit_history transfer",
     "sequential": "revision wait_for",
     "services": "call",
     "streams": "append delete keep_events newest next version",

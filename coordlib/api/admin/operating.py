@@ -1,4 +1,4 @@
-"""Operations on the cluster itself: transfer its leadership, and take a backup."""
+"""Operations on the cluster itself: transfer its leadership, limit its history, and take a backup."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from typing import Any, Final
 
 from coordlib import cbor
 from coordlib.api.core.base import Node, Revision, ask_gen
-from coordlib.api.core.routing import count_gen
+from coordlib.api.core.routing import ask_each_gen, count_gen
 from coordlib.config import check_name
-from coordlib.errors import CommitTimeout, ConditionFailed
+from coordlib.errors import CommitTimeout, ConditionFailed, UsageError
+from coordlib.machine.map_arguments import HISTORY_SIZES
+from coordlib.machine.maps import Maps
 from coordlib.ops.request import Do, OpGen, Pause
 from coordlib.storage.backups import BackupWriter
 from coordlib.wire.messages import Piece, RequestKind
 
-__all__ = ["backup_gen", "pieces_gen", "transfer_gen"]
+__all__ = ["backup_gen", "limit_history_gen", "pieces_gen", "transfer_gen"]
 
 ATTEMPTS: Final = 3
 LOOK_SECONDS: Final = 0.02
@@ -41,6 +43,13 @@ def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     raise CommitTimeout(
         f"the successor has not taken over in time, and {leader!r} leads now. Look at `coordlib status`, then try again"
     )
+
+
+def limit_history_gen(node: Node, size_bytes: int) -> OpGen[None]:
+    """See `Cluster.limit_history`."""
+    if type(size_bytes) is not int or size_bytes not in HISTORY_SIZES:
+        raise UsageError(f"size_bytes must be a number of bytes between 4 MiB and 1 GiB; got {size_bytes!r}")
+    yield from ask_each_gen(node, RequestKind.COMMAND, Maps.limit_history.encode(size_bytes))
 
 
 def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:

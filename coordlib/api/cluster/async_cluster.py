@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.admin.members import AsyncMembers
-from coordlib.api.admin.operating import backup_gen, transfer_gen
+from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup
@@ -407,6 +407,10 @@ class AsyncCluster(ClusterBase, AsyncBlock):
     async def transfer_leadership(self, to: str | None = None) -> str:
         """See `Cluster.transfer_leadership`. Cancelled, the transfer may still happen."""
         return await self._node.arun(transfer_gen(self._node, to))
+
+    async def limit_history(self, size_bytes: int) -> None:
+        """Set how much history all maps keep together. See `Cluster.limit_history`."""
+        await self._node.arun(limit_history_gen(self._node, size_bytes))
 
     async def backup(self, path: str | os.PathLike[str]) -> int:
         """See `Cluster.backup`. Cancelled, it leaves no unfinished file."""

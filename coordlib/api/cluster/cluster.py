@@ -19,7 +19,7 @@ from typing import (
 )
 
 from coordlib.api.admin.members import Members
-from coordlib.api.admin.operating import backup_gen, transfer_gen
+from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import ConsumerGroup
@@ -714,6 +714,23 @@ class Cluster(ClusterBase):
             NoQuorum: No leader answers. The transfer may have begun.
         """
         return self._node.run(transfer_gen(self._node, to))
+
+    def limit_history(self, size_bytes: int) -> None:
+        """
+        Set how much history all maps keep together. The default is 16 MiB, and each shard has that much.
+
+        The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map with
+        the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps old revisions
+        readable for longer, but each member needs up to five times its size in memory. See also `Map.keep_history`.
+
+        Args:
+            size_bytes: From 4 MiB to 1 GiB. A change counts as its key, the value that it replaced, and 280 bytes.
+
+        Raises:
+            UsageError: The size is out of range. Nothing was changed.
+            NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this again.
+        """
+        self._node.run(limit_history_gen(self._node, size_bytes))
 
     def backup(self, path: str | os.PathLike[str]) -> int:
         """

@@ -530,8 +530,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         This is a setting of the map in the cluster, for all its handles. It stays when the map becomes empty.
 
-        The default is 100,000 changes and a day. All maps together keep 256 MiB of old values. Beyond it, the map with the most
-        of them loses the oldest. Clearing a map of more than 4,096 keys begins its history anew.
+        The default is 100,000 changes and a day. All maps together keep at most 16 MiB, unless `Cluster.limit_history` has
+        changed that. Clearing a map of more than 4,096 keys begins its history anew.
 
         Args:
             changes: At least so many are kept. 0 switches the history off. Then old revisions cannot be read, and watches of

@@ -6,7 +6,7 @@ All three work in pieces, at most a few in each turn, so that no heartbeat has t
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from coordlib.errors import CoordError
@@ -23,7 +23,7 @@ from coordlib.node.common.effects import (
     SendEvents,
     WriteSnapshot,
 )
-from coordlib.raft.messages import Configuration, InstallSnapshot, SnapshotMeta, SnapshotStatus
+from coordlib.raft.messages import Configuration, Entry, InstallSnapshot, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.base import EventStorage
 from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
@@ -44,6 +44,11 @@ RESEND_MS_MIN: Final = 500  # if the last answer came quickly
 RESEND_MS: Final = 3000
 """Send all unacknowledged chunks again after so long without progress."""
 
+SAVING_PACE: Final = 4
+"""A snapshot is saved this many times as fast as the log grows, because the log cannot be cut until it is finished."""
+
+SAVED_CHUNKS_MAX: Final = 16  # in one turn
+
 _NEVER: Final = 1 << 62
 
 
@@ -56,22 +61,30 @@ class SnapshotSaver:
         self._meta = SnapshotMeta(0, 0, Configuration(()))
         self.source: SnapshotSource | None = None  # what is being written
         self.size_bytes = 0  # written so far
+        self._due_bytes = 0  # what should have been written by now, to keep pace with the log
 
     def begin(self, meta: SnapshotMeta, source: SnapshotSource) -> None:
-        self._meta, self.source, self.size_bytes = meta, source, 0
+        self._meta, self.source, self.size_bytes, self._due_bytes = meta, source, 0, 0
         self._out.disk.append(BeginSnapshot(OWN, meta))
 
+    def log_grew(self, entries: Sequence[Entry]) -> None:
+        if self.source is not None:
+            self._due_bytes += SAVING_PACE * sum([len(entry.data) for entry in entries])
+
     def step(self) -> None:
-        """Write the next piece, or finish."""
+        """Write the next piece, or several if the log grows quickly. After the last one, finish the snapshot."""
         assert self.source is not None
-        data = self.source.next(self._chunk_size_bytes)
-        if data is not None:
+        for _ in range(SAVED_CHUNKS_MAX):
+            data = self.source.next(self._chunk_size_bytes)
+            if data is None:
+                self.source.close()
+                self.source = None
+                self._out.disk.append(FinishSnapshot(OWN, self._meta))
+                return
             self.size_bytes += len(data)
             self._out.disk.append(WriteSnapshot(OWN, data))
-            return
-        self.source.close()
-        self.source = None
-        self._out.disk.append(FinishSnapshot(OWN, self._meta))
+            if self.size_bytes >= self._due_bytes:
+                return
 
     def abort(self) -> None:
         if self.source is not None:

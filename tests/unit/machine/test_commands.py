@@ -59,6 +59,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Maps.clear: Maps.clear.encode(b"m"),
     Maps.compare_and_set: Maps.compare_and_set.encode(b"m", b"k", None, b"v"),
     Maps.keep_history: Maps.keep_history.encode(b"m", 10, None),
+    Maps.limit_history: Maps.limit_history.encode(8 << 20),
     Maps.tidy: Maps.tidy.encode(),
     Maps.put_expiring: Maps.put_expiring.encode(b"m", b"k", b"v", 5, False),
     Maps.add: Maps.add.encode(b"m", b"k", -5),

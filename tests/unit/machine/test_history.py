@@ -222,6 +222,16 @@ def test_histories_together_have_a_size_and_the_largest_gives_way() -> None:
         driver.run(session, Maps.put.encode(M, b"j", b"v" * 2000))
 
 
+def test_a_lower_size_of_the_history_is_reached_in_steps_and_survives_a_snapshot() -> None:
+    driver, session = ready()
+    for _ in range(100):
+        driver.run(session, Maps.put.encode(M, b"k", b"v" * 100_000))
+    driver.run(session, Maps.limit_history.encode(4 << 20))
+    assert tidy(driver) == 3
+    assert 3 << 20 < driver.machine.counters["history_bytes"] <= 4 << 20
+    assert restore(snapshot(driver.machine)).limits.history_size_bytes_max == 4 << 20
+
+
 def test_maps_that_come_and_go_leave_a_limited_number_of_histories() -> None:
     """The oldest histories of deleted maps are forgotten. A revision before that is refused for every map without one."""
     driver, session = ready(maps_max=20)

@@ -122,6 +122,7 @@ SITUATIONS: dict[str, Situation] = {
         Maps.compare_and_set.encode(b"single", b"k", b"v", None),
     ),
     "a map keeps less history": lambda s: (s.quiet, Maps.keep_history.encode(b"many", 1, None)),
+    "all maps keep less history": lambda s: (s.quiet, Maps.limit_history.encode(4 << 20)),
     "a key gets an end": lambda s: (s.quiet, Maps.put_expiring.encode(b"many", b"0", b"v", 1000, True)),
     "a key that ends is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"brief", b"v")),
     "a number is added": lambda s: (s.quiet, Maps.add.encode(b"many", b"hits", 5)),

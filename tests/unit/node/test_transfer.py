@@ -54,8 +54,8 @@ def sent(world: World) -> int:
     return sum(event.name == "snapshot.send" for p in world.up_members for event in p.events)
 
 
-def test_a_snapshot_of_its_own_is_written_one_piece_a_turn(world: World) -> None:
-    """A member reads its input between two pieces, so a large state does not delay a heartbeat."""
+def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(world: World) -> None:
+    """So a large state does not delay a heartbeat. A turn has a second piece only to keep pace with the log."""
     leader = leader_of(world)
     disk = leader._disk
     assert disk is not None
@@ -77,7 +77,7 @@ def test_a_snapshot_of_its_own_is_written_one_piece_a_turn(world: World) -> None
     leader.take_turn = counted_turn  # type: ignore[method-assign]  # looked at, not changed
     write(leader, MANY)
     assert sum(pieces) > 10
-    assert (max(pieces), max(sizes)) == (1, 2000)
+    assert (max(pieces), max(sizes)) == (2, 2000)
 
 
 def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:

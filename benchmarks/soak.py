@@ -1,0 +1,212 @@
+"""
+Run a mixed load against three members, and check that their memory, descriptors and disk use level off. Linux only.
+
+The peak of the last third of the run may exceed the earlier peak only slightly. The history, the log and the files of events
+take about ten minutes to fill, so a run of less than twenty minutes can fail without a leak.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from threading import Event
+from time import monotonic, sleep
+from typing import Final, NamedTuple
+
+import coordlib
+from benchmarks.stage import CoordlibServers, Stage
+from examples.demo.hosts import holder_of
+
+__all__ = ["Sample", "main", "plot", "problems"]
+
+ROOT: Final = Path(__file__).parents[1]
+SAMPLE_SECONDS: Final = 5.0
+MEMORY_MB_MAX: Final = 256
+COLOURS: Final = ("#0072b2", "#e69f00", "#009e73")
+
+
+class Sample(NamedTuple):
+    """What one member uses at one moment."""
+
+    memory_mb: float
+    descriptors: float
+    disk_mb: float
+
+
+TITLES: Final = ("Resident memory (MB)", "Open descriptors", "Disk (MB)")
+TOLERANCES: Final = Sample(memory_mb=10, descriptors=5, disk_mb=40)
+"""The growth that is not a leak. Peaks vary, because samples catch snapshots and connections only by chance."""
+
+Series = dict[str, list[Sample]]
+
+
+def _sample(pid: int, directory: Path) -> Sample:
+    resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    disk_bytes = 0
+    for path in directory.iterdir():
+        with suppress(FileNotFoundError):
+            disk_bytes += path.stat().st_blocks * 512
+    descriptors = len(os.listdir(f"/proc/{pid}/fd"))
+    return Sample(resident_pages * os.sysconf("SC_PAGE_SIZE") / 1e6, descriptors, disk_bytes / 1e6)
+
+
+def _operations(
+    cluster: coordlib.Cluster, connect: Callable[[], coordlib.Cluster]
+) -> Iterator[tuple[float, Callable[[int], object]]]:
+    """Yield each operation of the load with its rate per second. An operation takes its serial number."""
+    small, large = cluster.map("small"), cluster.map("large")
+    expiring, accounts = cluster.map("expiring"), cluster.map("accounts")
+    copy = cluster.map("small", consistency="sequential")
+    eventual = cluster.map("eventual", consistency="eventual")
+    cluster.keep_events(count=5000)
+
+    def lock(number: int) -> None:
+        with cluster.lock(f"lock-{number}"):
+            pass
+
+    def transfer(number: int) -> None:
+        with cluster.transaction():
+            accounts["from"] = accounts.get("from", 0) - number
+            accounts["to"] = accounts.get("to", 0) + number
+
+    def visit(number: int) -> None:
+        with connect() as visitor:
+            visitor.map("visitors").put(f"visitor-{number}", True, ephemeral=True)
+            visitor.ids("orders").next()
+
+    yield 50, lambda number: small.put(f"key-{number % 1000}", "x" * 200)
+    yield 5, lambda _: large.put("key", os.urandom(100_000))
+    yield 10, lambda number: expiring.put(f"key-{number}", number, ttl=10)
+    yield 20, lambda number: small.get(f"key-{number % 1000}")
+    yield 5, lambda number: copy.get(f"key-{number % 1000}")
+    yield 5, lambda number: eventual.update({f"key-{number % 100}": number})
+    yield (
+        20,
+        lambda number: cluster.stream(f"order-{number % 100}").append([("Placed", {"note": "x" * 8000})]),
+    )
+    yield 10, lock
+    yield 5, transfer
+    yield 0.5, visit
+
+
+def _repeat(per_second: float, operation: Callable[[int], object], stop: Event) -> tuple[int, int]:
+    """Call the operation at this rate until `stop` is set. Return the number of calls, and of those that failed."""
+    failed, began = 0, monotonic()
+    for number in count():
+        if stop.wait(began + number / per_second - monotonic()):
+            break
+        try:
+            operation(number)
+        except (coordlib.NoQuorum, coordlib.IndeterminateError):
+            failed += 1  # a busy machine causes elections
+    return number, failed
+
+
+def _run(minutes: float) -> Series:
+    with Stage() as stage:
+        servers = CoordlibServers(stage)
+
+        def connect() -> coordlib.Cluster:
+            return coordlib.connect(**servers.address)
+
+        # A member that restarts could hide a leak. It has another pid then, so that sampling fails.
+        pids = {name: holder_of(directory) for name, directory in servers.directories.items()}
+        series: Series = {name: [] for name in pids}
+        operations, stop = list(_operations(stage.enter_context(connect()), connect)), Event()
+        pool = stage.enter_context(ThreadPoolExecutor(len(operations)))
+        stage.callback(stop.set)
+        loads = [pool.submit(_repeat, *operation, stop) for operation in operations]
+        began = monotonic()
+        for number in range(1, round(minutes * 60 / SAMPLE_SECONDS) + 1):
+            sleep(max(0, began + number * SAMPLE_SECONDS - monotonic()))
+            if any(load.done() for load in loads):
+                break  # its `result` raises the error
+            for name, pid in pids.items():
+                series[name].append(_sample(pid, servers.directories[name]))
+            if (seconds := number * SAMPLE_SECONDS) % 60 == 0:
+                _report(f"minute {seconds / 60:.0f}", [samples[-1] for samples in series.values()])
+        stop.set()
+        calls, failed = map(sum, zip(*[load.result() for load in loads], strict=True))
+        _say(f"{calls} operations, of which {failed} failed")
+        return series
+
+
+def problems(series: Series) -> list[str]:
+    """Describe each resource that has not levelled off, and each member that used too much memory."""
+    found = []
+    for name, samples in series.items():
+        split = len(samples) * 2 // 3
+        for title, tolerance, values in zip(TITLES, TOLERANCES, zip(*samples, strict=True), strict=True):
+            earlier, later = max(values[:split]), max(values[split:])
+            if later > earlier + tolerance:
+                found.append(f"{name}: {title} grew from {earlier:.0f} to {later:.0f} in the last third")
+        if (peak_mb := max(sample.memory_mb for sample in samples)) >= MEMORY_MB_MAX:
+            found.append(f"{name}: used {peak_mb:.0f} MB of memory, and should stay below {MEMORY_MB_MAX}")
+    return found
+
+
+def plot(series: Series, minutes: float) -> str:
+    """Return an SVG image with a panel for each resource, and a line in it for each member."""
+    width, height, top = 200, 140, 30
+    parts = ['<rect width="780" height="215" fill="#fff"/>']
+    for panel, title in enumerate(TITLES):
+        left = 45 + 255 * panel
+        peak = max(sample[panel] for samples in series.values() for sample in samples)
+        ceiling = (int(peak) // 50 + 1) * 50
+        parts.append(f'<text x="{left}" y="18" font-weight="bold">{title}</text>')
+        for share in (0, 0.5, 1):
+            x, y = left + width * share, top + height * (1 - share)
+            parts += [
+                f'<path d="M{left} {y:g}h{width}" stroke="#ddd"/>',
+                f'<text x="{left - 6}" y="{y + 4:g}" text-anchor="end">{ceiling * share:g}</text>',
+                f'<text x="{x:g}" y="{top + height + 16}" text-anchor="middle">{minutes * share:g} min</text>',
+            ]
+        for colour, samples in zip(COLOURS, series.values(), strict=True):
+            points = " ".join(
+                f"{left + width * number / len(samples):.1f},{top + height * (1 - sample[panel] / ceiling):.1f}"
+                for number, sample in enumerate(samples, 1)
+            )
+            parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}"/>')
+    for place, (colour, name) in enumerate(zip(COLOURS, series, strict=True)):
+        parts.append(f'<text x="{280 + 80 * place}" y="207" fill="{colour}">member {name}</text>')
+    head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 780 215" font-family="sans-serif" font-size="12">'
+    return "\n".join([head, *parts, "</svg>\n"])
+
+
+def _say(text: str) -> None:
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+def _report(label: str, samples: list[Sample]) -> None:
+    """Print the highest use of each resource among these samples."""
+    memory_mb, descriptors, disk_mb = map(max, zip(*samples, strict=True))
+    _say(f"{label}: {memory_mb:.0f} MB of memory, {descriptors} descriptors, {disk_mb:.0f} MB of disk")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=30)
+    parser.add_argument("--publish", action="store_true", help="write the plot into docs/assets")
+    options = parser.parse_args()
+    if options.minutes < 0.25:
+        parser.error("--minutes must be at least 0.25")
+    series = _run(options.minutes)
+    _report("peak", [sample for samples in series.values() for sample in samples])
+    path = ROOT / ("docs/assets" if options.publish else "build") / "soak.svg"
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(plot(series, options.minutes))
+    _say(f"the plot is in {path}")
+    found = problems(series)
+    _say("\n".join(found) or "memory, descriptors and disk have levelled off")
+    return int(bool(found))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
