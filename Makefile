@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 # Tests and benchmarks start many processes, which should share the compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo shop shop-faults test test-slow versions lint docs bench soak simulate simulate-http mutants conditions kill9 bank duplicates nemesis powercuts database-crashes clean
+.PHONY: demo shop shop-faults test test-slow versions lint docs bench soak simulate simulate-http mutants conditions kill9 upgrade bank duplicates nemesis powercuts database-crashes clean
 
 # LOG=etcd runs demo, test, kill9 or nemesis with the log in three etcd servers, from the installed program.
 LOG ?=
@@ -101,6 +101,11 @@ KILLS := kill-leader,kill-random,kill-several,kill-all,kill-member,pause,pause-m
 ETCD_KILLS := ,etcd-kill,etcd-kill-both,etcd-lease
 kill9: $(STAMP)
 	$(PY) -m tests.faults.rig --minutes $(MINUTES) --network proxy --faults $(KILLS)$(if $(LOG),$(ETCD_KILLS)) $(WITH_SHARDS) $(WITH_LOG)
+
+# Under load, one host after another goes from the library of the commit FROM to the working tree, and back.
+FROM ?= HEAD
+upgrade: $(STAMP)
+	$(PY) -m tests.faults.rig --minutes $(MINUTES) --network proxy --faults upgrade --from $(FROM) $(WITH_SHARDS) $(WITH_LOG) $(ARGS)
 
 # Eight processes mint ids while they are closed, killed, stopped and forked. No id may occur twice.
 duplicates: $(STAMP)

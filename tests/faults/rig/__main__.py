@@ -20,8 +20,9 @@ from coordlib.testing.databases import ServerMissing
 from tests.faults.rig import capabilities
 from tests.faults.rig.disks import DiskError
 from tests.faults.rig.faults import FAULTS, faults_of
+from tests.faults.rig.processes import CURRENT_BUILD
 from tests.faults.rig.run import NO_FSYNC, SABOTAGES, Outcome, Settings, run
-from tests.faults.rig.workspace import CommandError, Workspace, use_own_mounts
+from tests.faults.rig.workspace import CommandError, Workspace, command, use_own_mounts
 
 __all__ = ["main"]
 
@@ -61,6 +62,9 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--runs", type=int, default=1, help="number of runs, with consecutive seeds")
     parser.add_argument("--network", choices=("auto", "netns", "proxy"), default="auto")
     parser.add_argument("--log", choices=("etcd",), help="keep the log in three etcd servers")
+    parser.add_argument(
+        "--from", dest="commit", help="start with the library of this commit, for the fault `upgrade`"
+    )
     parser.add_argument("--require", choices=("all",), help="fail if this machine lacks a capability")
     parser.add_argument(
         "--dir", type=Path, default=Path("/var/tmp"), help="a directory on a disk, not in memory"
@@ -75,6 +79,20 @@ def _chosen(text: str, known: Sequence[str], kind: str) -> list[str]:
         if name not in known:
             raise _NotRun(f"unknown {kind} {name!r}; choose from {', '.join(known)}")
     return names
+
+
+async def _check_out(commit: str, directory: Path) -> Path:
+    """Put the library as of a commit into a new directory, and return that."""
+    archive = str(directory.absolute().with_suffix(".tar"))
+    try:
+        await command(
+            "git", "-C", str(CURRENT_BUILD), "archive", "-o", archive, commit, "coordlib", "transports"
+        )
+    except CommandError as error:
+        raise _NotRun(f"--from {commit}: {error}") from error
+    directory.mkdir()
+    await command("tar", "-xf", archive, "-C", str(directory))
+    return directory.resolve()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -105,6 +123,12 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
     if sum(variants) > 1:
         raise _NotRun("choose only one of --workload, --log and --shards")
     known = faults_of(options.workload, has_etcd=bool(options.log), has_shards=options.shards > 1)
+    first_build = CURRENT_BUILD
+    if options.commit is not None:
+        if options.workload == "shop":
+            raise _NotRun("--from cannot upgrade the services of the shop: choose another workload")
+        first_build = await _check_out(options.commit, workspace.directory / "earlier")
+        known.append("upgrade")
     asked = _chosen(options.faults, known, "fault")
     sabotage = _chosen(options.sabotage, SABOTAGES, "sabotage")
     network = "proxy" if any(variants) else options.network
@@ -147,6 +171,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
             capabilities=frozenset(set(wanted) - set(missing)),
             sabotage=tuple(sabotage),
             has_etcd=bool(options.log),
+            first_build=first_build,
         )
         outcome = await run(settings, workspace)
         _report(settings, outcome)

@@ -32,7 +32,7 @@ from tests.faults.rig.capabilities import DISKS, SHIM
 from tests.faults.rig.disks import LoopDisk
 from tests.faults.rig.fleet import Fleet, LivenessError
 from tests.faults.rig.network import Link, links_between
-from tests.faults.rig.processes import ApplicationError, MemberProcess, Process
+from tests.faults.rig.processes import CURRENT_BUILD, ApplicationError, MemberProcess, Process
 
 __all__ = ["FAULTS", "NETWORK", "NODES", "Effect", "Fault", "Nemesis", "faults_of", "ring"]
 
@@ -55,6 +55,7 @@ JUMP_ERROR_SECONDS: Final = 5.0
 END_SECONDS_MAX: Final = 30.0
 DOWN_SECONDS: Final = (0.0, 0.1, 0.5, 1.0)
 FILLER_SIZE_BYTES: Final = 500_000
+MIXED_SECONDS: Final = 3.0  # of work after each step of an upgrade
 WORKERS: Final = 2
 RELOAD_SECONDS_MAX: Final = 180.0
 SERVICE_QUIET_SECONDS: Final = 2.0  # so that most orders succeed
@@ -246,6 +247,24 @@ async def _restart_all(nemesis: Nemesis) -> Effect:
             ended += await _shut_down(fleet, name)
             await fleet.restart(name)
     return Effect(ended == len(names), {"regular shutdowns": ended}, f"all restarted {manner}")
+
+
+async def _upgrade(nemesis: Nemesis) -> Effect:
+    """Restart one host after another with the current build. If they all have it, go back to the earlier one."""
+    fleet = nemesis.fleet
+    is_upgrade = CURRENT_BUILD not in fleet.builds.values()
+    build = CURRENT_BUILD if is_upgrade else fleet.first_build
+    for name in nemesis.rng.sample(list(fleet.builds), len(fleet.builds)):
+        await _shut_down(fleet, name)
+        fleet.builds[name] = build
+        await fleet.restart(name)
+        async with fleet.network_turn:
+            for writer in fleet.processes:
+                await fleet.await_write(writer)
+        await asyncio.sleep(MIXED_SECONDS)
+    replaced = sum(member.build == build for member in fleet.member_processes.values())
+    unit = "members upgraded" if is_upgrade else "members rolled back"
+    return Effect(replaced == len(fleet.members), {unit: replaced})
 
 
 async def _operate(nemesis: Nemesis) -> Effect:
@@ -690,6 +709,7 @@ FAULTS: Final = {
             "pause-application", NODES, "the same for an application, but not its member", _pause_application
         ),
         Fault("restart-all", NODES, "regular shutdown of all members, at once or one by one", _restart_all),
+        Fault("upgrade", NODES, "with --from: a rolling upgrade, and next time a rollback", _upgrade),
         Fault("operate", NODES, "a transfer of the leadership, then a backup", _operate),
         Fault("fsync", NODES, "every fsync of a member fails with EIO", _fsync, SHIM),
         Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),
@@ -754,6 +774,7 @@ def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     if workload == "ids":
         return [*_KILLS, "close-client", "pause-client", "fork-client", "clock"]
     names = [name for name in FAULTS if not name.endswith(("-client", "-database")) and name not in of_shop]
+    names.remove("upgrade")  # it needs an earlier build
     if has_etcd:
         return [
             name

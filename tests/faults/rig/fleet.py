@@ -52,8 +52,10 @@ class Fleet:
         shims: One for each process, or none.
         etcd: Keeps the log, in place of the disks.
         databases: The servers that the workload needs. The network must have proxies for them.
+        first_build: The directory from which all hosts import coordlib at first.
 
     Attributes:
+        builds: By host, the directory from which its next process imports coordlib.
         services: By host. A workload may add them before the start. Each is killed and started with its host.
         http_proxy: It stands between these services.
     """
@@ -72,6 +74,7 @@ class Fleet:
         workload: str,
         shards: int,
         databases: Mapping[str, PostgreSQLServer],
+        first_build: Path,
     ) -> None:
         self.shards = shards
         self.databases = databases
@@ -84,6 +87,8 @@ class Fleet:
         self.shims = shims
         self.members = list(disks)
         self.clients = list(clients)
+        self.first_build = first_build
+        self.builds = dict.fromkeys([*self.members, *self.clients], first_build)
         self.processes: dict[str, Process] = {}
         self.shard_processes: dict[str, list[MemberProcess]] = {}
         self.services: dict[str, Program] = {}
@@ -246,6 +251,7 @@ class Fleet:
             log_path=self.logs / f"{name}.log",
             prefix=self.network.prefix(name),
             environment=environment,
+            build=self.builds[name],
         )
 
     async def settle(self, name: str) -> None:

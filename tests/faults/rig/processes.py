@@ -16,10 +16,11 @@ from typing import Any, Final
 import coordlib
 from coordlib.system import identify_process
 
-__all__ = ["ApplicationError", "MemberProcess", "Process"]
+__all__ = ["CURRENT_BUILD", "ApplicationError", "MemberProcess", "Process"]
 
 PROGRAM: Final = "tests.faults.rig.application"
 LINE_SIZE_BYTES_MAX: Final = 1 << 26
+CURRENT_BUILD: Final = Path(coordlib.__file__).resolve().parent.parent
 
 
 class ApplicationError(Exception):
@@ -55,6 +56,13 @@ class MemberProcess:
         """Whether this file is in its memory."""
         return str(path.resolve()) in Path(f"/proc/{self.pid}/maps").read_text()
 
+    @property
+    def build(self) -> Path:
+        """The directory from which it imports coordlib."""
+        variables = os.fsdecode(Path(f"/proc/{self.pid}/environ").read_bytes()).split("\0")
+        paths = dict(variable.partition("=")[::2] for variable in variables)["PYTHONPATH"]
+        return next(path for path in map(Path, paths.split(os.pathsep)) if (path / "coordlib").is_dir())
+
     def signal(self, number: signal.Signals) -> None:
         if not self.has_ended:
             with suppress(ProcessLookupError):
@@ -75,6 +83,7 @@ class Process:
     Args:
         prefix: A command such as `nsenter` that replaces itself with the program, with the same process id.
         environment: Additional environment variables.
+        build: The directory from which it imports coordlib. The rig's own code is always the current one.
     """
 
     def __init__(self, name: str, log_path: Path) -> None:
@@ -96,16 +105,17 @@ class Process:
         log_path: Path,
         prefix: Sequence[str] = (),
         environment: Mapping[str, str] = {},
+        build: Path = CURRENT_BUILD,
     ) -> Process:
         """Start a process, and send its settings. It dies with the thread that calls this."""
         self = cls(name, log_path)
-        # The process must import the same package as this one, from any working directory.
-        root = Path(coordlib.__file__).resolve().parent.parent
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("COORDLIB_")}
-        paths = [str(root), str(root / "transports"), *filter(None, [inherited.get("PYTHONPATH")])]
+        paths = [str(build), str(build / "transports"), str(CURRENT_BUILD)]
+        paths += filter(None, [inherited.get("PYTHONPATH")])
         # `env` sets the variables only for the program, not for the prefix.
         changed = [f"{k}={v}" for k, v in {"PYTHONPATH": os.pathsep.join(paths), **environment}.items()]
-        command = [*prefix, "/usr/bin/env", *changed, sys.executable, "-m", PROGRAM]
+        # With -P, the working directory does not come before these paths.
+        command = [*prefix, "/usr/bin/env", *changed, sys.executable, "-P", "-m", PROGRAM]
         with open(log_path, "ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *command,

@@ -21,7 +21,7 @@ from tests.faults.rig.faults import FAULTS, NETWORK, NODES, Effect, Fault, Nemes
 from tests.faults.rig.fleet import Fleet, LivenessError
 from tests.faults.rig.netns import NamespaceNetwork
 from tests.faults.rig.network import Network
-from tests.faults.rig.processes import ApplicationError
+from tests.faults.rig.processes import CURRENT_BUILD, ApplicationError
 from tests.faults.rig.proxy import DirectNetwork, ProxyNetwork
 from tests.faults.rig.shim import Shim, build
 from tests.faults.rig.workloads import verifier
@@ -58,6 +58,7 @@ class Settings:
     capabilities: frozenset[str]
     sabotage: tuple[str, ...] = ()
     has_etcd: bool = False
+    first_build: Path = CURRENT_BUILD
 
 
 @dataclass
@@ -185,6 +186,7 @@ async def _fleet(
         workload=settings.workload,
         shards=settings.shards,
         databases=databases,
+        first_build=settings.first_build,
     )
     if NO_FSYNC in settings.sabotage:
         for shim in shims.values():
