@@ -264,7 +264,7 @@ class IdWindows(Kind):
         Extend the window of a lease, never shorten it. Reply: until unit, present unit of the lease's clock.
 
         Args:
-            id_unit: The holder's id time. It is the clock of a stranded lease.
+            id_unit: The holder's id time. It is the clock of a stranded lease, up to `SKIP_MS_MAX` after its window.
 
         Raises:
             NotHolder: The lease has ended, or the worker has another.
@@ -276,7 +276,7 @@ class IdWindows(Kind):
         if held.is_returned or now >= until:
             raise _not_held(name, worker, lease)
         if self._is_stranded(layout, until - now):
-            now = max(now, min(id_unit, layout.units))
+            now = max(now, min(id_unit, until + layout.window(SKIP_MS_MAX), layout.units))
         until = max(until, min(now + layout.window(window_ms), layout.units))
         held.windows[-1] = (begin, until, owner)
         self._put(generator, key, worker, held)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import decode, encode
-from coordlib.errors import ConditionFailed
+from coordlib.errors import ConditionFailed, UsageError
 from coordlib.machine.commands import Identity, Int, KeyRole, Reply, Text, Word, command, query
 from coordlib.machine.effects import MembersChanged
 from coordlib.machine.kind import Context, Kind
@@ -33,6 +33,9 @@ REPLACED: Final = "replaced"
 
 MEMBERS_MAX: Final = 30
 """Room to exchange all members of the largest new cluster at once."""
+
+NAME_LENGTH_MAX: Final = 63
+"""As in the settings. Members could not send a much longer name to each other."""
 
 
 class MemberRecord(NamedTuple):
@@ -145,9 +148,12 @@ class MemberRegistry(Kind):
         Raises:
             ConditionFailed: A name is unknown or taken, an endpoint is taken, or no voter would remain.
             QuotaExceeded: There would be too many members.
+            UsageError: A name is too long.
         """
         records = self.records()
         for name, endpoint, is_voter in add:
+            if len(name) > NAME_LENGTH_MAX:
+                raise UsageError(f"a member's name has at most {NAME_LENGTH_MAX} characters, not {len(name)}")
             new = MemberRecord(name, endpoint, b"", self.context.index, "", VOTER if is_voter else LEARNER)
             record = records.setdefault(name, new)
             if (record.endpoint, record.goal, record.removal) != (endpoint, new.goal, ""):

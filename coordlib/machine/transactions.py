@@ -54,13 +54,16 @@ from coordlib.machine.ledger import Ledger, Line
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits, exceeded
 from coordlib.machine.table import BytesTable
 
-__all__ = ["GTID_BYTES", "HEURISTICS_MAX", "NO_DEADLINE", "Transactions", "TxStatus"]
+__all__ = ["GTID_BYTES", "HEURISTICS_MAX", "LEAD_MS_MAX", "NO_DEADLINE", "Transactions", "TxStatus"]
 
 GTID_BYTES = 16
 NO_DEADLINE = UINT_MAX
 
 HEURISTICS_MAX = 1000
 """The newest ones are kept. Disk: never changed, logs are replayed with it."""
+
+LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
+"""How far `catch_up` can put transaction time ahead of the date. Gtids and deadlines must always fit into 48 bits."""
 
 _DROPPED_MAX = 8  # records for each command, of either kind: more than one command can add
 _ROWS_MAX = 1000
@@ -301,9 +304,26 @@ class Transactions(Kind):
 
     @command(70, KeyRole.CLIENT)
     def catch_up(self, time_ms: Time) -> Reply:
+        """
+        Move transaction time forward to this time, but no further than `LEAD_MS_MAX` ahead of the date.
+
+        A time just beyond that limit is not refused: it may be that of another shard, whose date differs a little.
+
+        Raises:
+            UsageError: The time is so far ahead that it cannot be that of any shard.
+        """
+        date_ms = self.context.date_ms
+        if time_ms > max(self.now_ms, date_ms + 2 * LEAD_MS_MAX):
+            raise UsageError(
+                f"a transaction time of {time_ms} ms is centuries after the date ({date_ms} ms). Nothing was changed. "
+                "Are the clocks of the members right?"
+            )
+        self.advance(min(time_ms, date_ms + LEAD_MS_MAX))
+        return ()
+
+    def advance(self, time_ms: int) -> None:
         """Move transaction time forward to this time, unless it is later already."""
         self.offset_ms += max(0, time_ms - self.now_ms)
-        return ()
 
     # --- queries ------------------------------------------------------------------------------------------
 

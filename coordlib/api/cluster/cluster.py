@@ -728,6 +728,7 @@ class Cluster(ClusterBase):
 
         Raises:
             UsageError: The size is out of range. Nothing was changed.
+            PermissionDenied: This process has a client key, not the cluster secret. Nothing was changed.
             NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this again.
         """
         self._node.run(limit_history_gen(self._node, size_bytes))

@@ -267,7 +267,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
     machine.apply(index, commands.pack_entry(machine.elapsed_ms or now_ms, 0, 0, 0, expire))
     MemberRegistry.log_time.function(machine.kind(MemberRegistry), now_ms - machine.elapsed_ms)
-    Transactions.catch_up.function(transactions, transaction_ms)
+    transactions.advance(transaction_ms)
 
     locks, ids, limits = machine.kind(Locks), machine.kind(IdWindows), machine.limits
     epoch, within_ms = divmod(age_ms, EPOCH_MS)

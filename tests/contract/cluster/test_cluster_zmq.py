@@ -9,7 +9,10 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.core.base import ask_gen
 from coordlib.config import Tuning
+from coordlib.machine.members import MemberRegistry
+from coordlib.wire.messages import RequestKind
 from tests.clusters import OTHER_SECRET, SECRET, Trio, assert_start_fails
 from tests.programs import until
 
@@ -24,6 +27,26 @@ def test_reads_see_all_earlier_writes_of_every_node(trio: Trio) -> None:
         with client.lock("a") as grant:
             assert trio.nodes["n1"].lock("a").info() == ("visitor", grant.token, 0, "holding")
             assert trio.nodes["n2"].lock("a").acquire(timeout=0) is None
+
+
+def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(trio: Trio) -> None:
+    """The requests are made by hand, because the API refuses most of them."""
+    node = trio.nodes["n1"]._node
+
+    def add(*members: tuple[str, str]) -> None:
+        request = MemberRegistry.request.encode([(*member, True) for member in members], [], [], [])
+        node.run(ask_gen(node, RequestKind.COMMAND, request))
+
+    with pytest.raises(coordlib.UsageError, match="63 characters"):
+        add(("x" * 256, "tcp://127.0.0.1:1"))
+    endpoints = ["\0", "tcp://\0:1", "ipc://\0", "ipc:///" + "x" * 240, "tcp://\U0010ffff:0", "memory://x"]
+    add(*[(f"\0\n\U0010ffff{number}", endpoint) for number, endpoint in enumerate(endpoints)])
+    names = list(trio.nodes)
+    trio.close()
+    trio.restart(names)
+    with trio.connect() as client:
+        client.map("m")["k"] = 1
+        assert [each.map("m")["k"] for each in trio.nodes.values()] == [1, 1, 1]
 
 
 def test_a_closing_leader_hands_over(trio: Trio) -> None:

@@ -34,7 +34,12 @@ ROUTE = b"route"
 # These lists repeat the policy on purpose, so that granting more takes a change in two places.
 MESSAGES_OF_READERS = {"Requests", "LocalQuery", "StatusQuery", "ClientInfo", "GossipQuery", "GossipReply"}
 MESSAGES_OF_CLIENTS = MESSAGES_OF_READERS | {"Serving", "RoutedCall", "RoutedReply"}
-COMMANDS_OF_OPERATORS = {"MemberRegistry.request", "IdWindows.skip", "Transactions.skip"}
+COMMANDS_OF_OPERATORS = {
+    "MemberRegistry.request",
+    "IdWindows.skip",
+    "Transactions.skip",
+    "Maps.limit_history",
+}
 
 both_keys = pytest.mark.parametrize("claims", [CLIENT, READER], ids=lambda claims: claims.name)
 
