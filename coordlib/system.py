@@ -57,6 +57,7 @@ __all__ = [
     "process_tree",
     "raise_limit",
     "read_byte_count",
+    "read_traffic",
     "short_socket_path",
     "stop_and_user_signals",
     "sync",
@@ -297,7 +298,9 @@ CAN_SHARE_PORTS: Final = sys.platform == "linux"
 """Whether the kernel distributes the connections of a TCP port among several listeners (SO_REUSEPORT)."""
 
 _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
-_TCP_INFO_BYTES_RECEIVED: Final = 128  # offset of tcpi_bytes_received in struct tcp_info, since Linux 4.1
+_TCP_INFO_TRAFFIC: Final = struct.Struct(
+    "=120xQQ"
+)  # tcpi_bytes_acked and tcpi_bytes_received, since Linux 4.1
 _FIONREAD: Final = 0x541B
 
 
@@ -364,6 +367,21 @@ def identify_socket(descriptor: int) -> int:
     return hash(tuple(addresses))
 
 
+def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
+    """
+    Return the number of bytes that a TCP peer has acknowledged and sent, or None if the system does not count them.
+
+    Raises:
+        OSError: The connection has ended.
+    """
+    if sys.platform == "linux":
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_TRAFFIC.size)
+        if len(info) == _TCP_INFO_TRAFFIC.size:
+            acknowledged, received = _TCP_INFO_TRAFFIC.unpack(info)
+            return acknowledged, received
+    return None
+
+
 def read_byte_count(connection: socket.socket) -> int | None:
     """
     How many bytes have been read from a TCP connection, through any descriptor. None: the system does not count them.
@@ -371,12 +389,11 @@ def read_byte_count(connection: socket.socket) -> int | None:
     Raises:
         OSError: The connection has ended.
     """
-    if sys.platform == "linux":
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES_RECEIVED + 8)
-        if len(info) == _TCP_INFO_BYTES_RECEIVED + 8:
-            (waiting,) = struct.unpack("=i", fcntl.ioctl(connection.fileno(), _FIONREAD, bytes(4)))
-            return int(struct.unpack_from("=Q", info, _TCP_INFO_BYTES_RECEIVED)[0] - waiting)
-    return None
+    traffic = read_traffic(connection)
+    if traffic is None:
+        return None
+    (waiting,) = struct.unpack("=i", fcntl.ioctl(connection.fileno(), _FIONREAD, bytes(4)))
+    return int(traffic[1] - waiting)
 
 
 # -- waiting for sockets -----------------------------------------------------------------------------------

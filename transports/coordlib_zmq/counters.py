@@ -12,7 +12,7 @@ COUNTERS: Final = (
     "dial_failed",  # no socket could be opened to connect; retried
     "disconnected",  # connections that peers had opened
     "dropped_full",  # send: the queue is full because the peer is slow
-    "flood_cut",  # connections closed because of an endless message
+    "flood_cut",  # connections closed because of an endless message, or an oversized handshake
     "handshake_failed",  # all failed handshakes, of both sides
     "malformed_empty",  # empty frames
     "malformed_multipart",  # messages of more than one frame

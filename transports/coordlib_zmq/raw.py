@@ -88,6 +88,18 @@ class RawConnection:
         self._consumed = consumed
         self.undelivered = max(0, self.undelivered + grown)
 
+    def traffic(self) -> tuple[int, int] | None:
+        """Return the number of bytes that the peer has acknowledged and sent, or None if that is unknown."""
+        twin = self._twin() if self._is_tcp else None
+        if twin is None:
+            return None
+        try:
+            return system.read_traffic(twin)
+        except OSError:
+            return None  # the connection has ended; libzmq will report it
+        finally:
+            twin.close()
+
     def cut(self) -> bool:
         """Shut the connection down; libzmq then sees its end. Return False if it had ended already."""
         twin = self._twin()

@@ -1,14 +1,29 @@
-"""The limit on accepted connections. libzmq accepts all of them, on a thread of its own."""
+"""
+The limits on accepted connections, and on the data that they may send before they have shown a key.
+
+libzmq accepts all connections on a thread of its own, and buffers a handshake command of any size up to that of a frame. So
+both limits are enforced afterwards, by closing connections.
+"""
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from coordlib_zmq.raw import RawConnection
 
-__all__ = ["Room"]
+__all__ = ["HandshakeGuard", "Room"]
 
 STRANGERS_MAX: Final = 256
+
+HANDSHAKE_BYTES_MAX: Final = 4096
+"""The most that a peer may send before it is admitted. The greeting, HELLO and INITIATE take about 600 bytes."""
+
+# The server's greeting and WELCOME take 234 bytes, and an ERROR 12 more. Only READY, which admits the peer, goes beyond this.
+_ADMITTED_BYTES_MIN: Final = 256
+
+_CHECK_SECONDS: Final = 0.002
+_CHECK_SECONDS_PER_CONNECTION: Final = 0.0001  # keeps the checks to a small share of the thread's time
 
 
 class Room:
@@ -46,3 +61,44 @@ class Room:
     def leave(self, fd: int) -> None:
         """Note that a connection has ended, or has sent its first frame."""
         self._strangers.pop(fd, None)
+
+
+class HandshakeGuard:
+    """
+    Finds the peers that send more than the CURVE handshake needs (ZeroMQ RFC 26).
+
+    libzmq does not report which connection has completed its handshake, but the system's counters show it: a peer has been
+    admitted once it has acknowledged our READY command. An honest peer sends no frame before that.
+
+    Attributes:
+        due: When `take_offenders` should be called next. Infinite while no handshake is in progress.
+    """
+
+    __slots__ = ("_watched", "due")
+
+    def __init__(self) -> None:
+        self.due = math.inf
+        self._watched: dict[int, RawConnection] = {}  # by descriptor
+
+    def watch(self, newcomer: RawConnection, now: float) -> None:
+        self._watched[newcomer.fd] = newcomer
+        self.due = min(self.due, now + _CHECK_SECONDS)
+
+    def take_offenders(self, now: float) -> list[RawConnection]:
+        """Return the connections that must be closed. Stop watching them, and all that were admitted or have ended."""
+        offenders = []
+        watched, self._watched = self._watched, {}
+        for fd, raw in watched.items():
+            traffic = raw.traffic()
+            if traffic is None:
+                continue
+            acknowledged, received = traffic
+            if acknowledged >= _ADMITTED_BYTES_MIN:
+                continue
+            if received > HANDSHAKE_BYTES_MAX:
+                offenders.append(raw)
+            else:
+                self._watched[fd] = raw
+        count = len(self._watched)
+        self.due = now + _CHECK_SECONDS + count * _CHECK_SECONDS_PER_CONNECTION if count else math.inf
+        return offenders

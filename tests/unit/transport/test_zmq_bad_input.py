@@ -395,6 +395,21 @@ def test_an_endless_message_ends_the_connection(service: Service) -> None:
         service.check_the_good_peer()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection")
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(
+    service: Service, has_waited: bool
+) -> None:
+    """libzmq would keep the unfinished command, which is smaller than a frame, until the handshake times out."""
+    with socket.create_connection(("127.0.0.1", int(service.bound.rpartition(":")[2]))) as stranger:
+        stranger.sendall(_greeting(b"CURVE") + b"\x06" + (60_000).to_bytes(8))
+        if has_waited:
+            _pump_past_two_checks(service.server, lambda: True)
+        stranger.sendall(bytes(5000))
+        service.expect_failure("flood")
+        service.check_the_good_peer()
+
+
 def test_an_endless_reply_ends_the_connection() -> None:
     """The same on connections that we have opened."""
     client = _open()
