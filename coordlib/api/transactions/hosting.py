@@ -99,8 +99,16 @@ class _HostedService:
         self.is_registered = False
 
 
-def _is_method(attribute: object) -> bool:
-    return inspect.isfunction(attribute) or isinstance(attribute, staticmethod | classmethod)
+def _is_method(attribute: object, kind: type) -> bool:
+    """Return True if an attribute of a class was defined with `def` in its body, or in that of a base class."""
+    function = attribute.__func__ if isinstance(attribute, staticmethod | classmethod) else attribute
+    if not inspect.isfunction(function) or function.__name__ == "<lambda>":
+        return False
+    scope = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
+    if scope == "<locals>":
+        # A decorator without `functools.wraps` hides where its method was defined. Such a wrapper still takes `self`.
+        return not isinstance(attribute, staticmethod)
+    return any(scope == base.__name__ for base in kind.__mro__)
 
 
 def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Operation]:
@@ -115,7 +123,7 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
     found = {
         key: getattr(handler, key)
         # Only the methods of the class: a callable in an attribute is usually a dependency, which callers must not reach.
-        for key, _ in inspect.getmembers_static(type(handler), _is_method)
+        for key, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler)))
         if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS) and key not in own
     }
     if not is_async:

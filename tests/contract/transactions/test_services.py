@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -190,9 +191,24 @@ def test_a_service_enlists_databases_of_its_own(cluster: coordlib.Cluster) -> No
 
 
 def test_only_the_methods_of_the_class_are_exposed(cluster: coordlib.Cluster) -> None:
+    def without_wraps(method: Callable[[Any], int]) -> Callable[[Any], int]:
+        def wrapper(self: Any) -> int:
+            return method(self)
+
+        return wrapper
+
+    class Base:
+        @staticmethod
+        def inherited() -> None: ...
+
     @cluster.participant("reports")
-    class Reports:
+    class Reports(Base):
         error_class = ValueError
+        function = subprocess.check_output
+        static = staticmethod(subprocess.check_output)
+        anonymous = staticmethod(lambda: "a default dependency")
+
+        class Nested: ...
 
         def __init__(self) -> None:
             self.send = lambda: "an injected dependency"
@@ -201,12 +217,13 @@ def test_only_the_methods_of_the_class_are_exposed(cluster: coordlib.Cluster) ->
         def sender(self) -> Callable[[], str]:
             return self.send
 
+        @without_wraps
         def count(self) -> int:
             return 1
 
     cluster.host_services()
-    for name in ("send", "sender", "error_class"):
-        with pytest.raises(ServiceError, match=f"has no operation '{name}'; it has 'count'$"):
+    for name in ("send", "sender", "error_class", "function", "static", "anonymous", "Nested", "__init__"):
+        with pytest.raises(ServiceError, match=f"has no operation '{name}'; it has 'count', 'inherited'$"):
             cluster.service("reports").call(name)
 
 
