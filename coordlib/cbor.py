@@ -8,7 +8,7 @@ nesting deeper than 16. No correct node writes any of these. Only values of user
 
 It does not check the types of map keys, the ranges of integers, or whether the encoding is the shortest. It
 returns `undefined` and other simple values as objects of cbor2's own types. The message schema refuses all of
-these: a check here would walk every value twice.
+these: a check here would walk every value twice. Only data that a client has written gets such a check, in `check_keys`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,24 @@ import cbor2
 
 from coordlib.errors import RemoteProtocolError
 
-__all__ = ["MALFORMED", "CBORError", "decode", "encode", "encode_canonical", "encode_interruptibly", "read"]
+__all__ = [
+    "MALFORMED",
+    "CBORError",
+    "check_keys",
+    "decode",
+    "decode_untrusted",
+    "encode",
+    "encode_canonical",
+    "encode_interruptibly",
+    "read",
+]
 
 DEPTH_MAX = 16
+
+UNCHECKED_SIZE_BYTES_MAX = 4096
+"""Data up to this size decodes in a few milliseconds, whatever its keys are."""
+
+_BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)  # major types
 
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """What cbor2 raises for data that is wrong. Catch nothing else: a signal handler may raise any exception meanwhile."""
@@ -106,3 +121,48 @@ def decode(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = 
     if stream.tell() != len(data):
         raise CBORError(f"{len(data) - stream.tell()} bytes after the end of the item")
     return value
+
+
+def decode_untrusted(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = DEPTH_MAX) -> Any:
+    """Like `decode`, for data that a client has written. It takes time in proportion to the size of the data."""
+    check_keys(data)
+    return decode(data, tags=tags, depth_max=depth_max)
+
+
+def check_keys(data: bytes) -> None:
+    """
+    Refuse large data in which a map has a key that is not a string. Other faults are left to the decoder.
+
+    Python randomizes only the hashes of strings. Numbers and arrays can be chosen so that they all collide, and cbor2 would
+    then hold the interpreter for minutes while it builds the dict. It has no hook that runs before that.
+
+    Raises:
+        CBORError: There is such a key.
+    """
+    size = len(data)
+    if size <= UNCHECKED_SIZE_BYTES_MAX:
+        return
+    offset, items_left, is_map = 0, 1, False
+    outer: list[tuple[int, bool]] = []
+    while offset < size:
+        while not items_left:
+            if not outer:
+                return
+            items_left, is_map = outer.pop()
+        major, argument = data[offset] >> 5, data[offset] & 31
+        offset += 1
+        items_left -= 1
+        if is_map and items_left & 1 and major != _TEXT and major != _BYTES:
+            raise CBORError("malformed CBOR: the key of a map is not a string")
+        if argument > 27:
+            return  # an indefinite length, at which the decoder stops
+        if argument >= 24:
+            start, offset = offset, offset + (1 << argument - 24)
+            if _BYTES <= major <= _MAP:
+                argument = int.from_bytes(data[start:offset])
+        if major in (_BYTES, _TEXT):
+            offset += argument
+        elif _ARRAY <= major <= _TAG:
+            outer.append((items_left, is_map))
+            is_map = major == _MAP
+            items_left = 1 if major == _TAG else 2 * argument if is_map else argument

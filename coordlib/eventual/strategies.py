@@ -244,7 +244,7 @@ def _parse(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
     Raises:
         RemoteProtocolError: It is something else.
     """
-    found = cbor.decode(state)
+    found = cbor.decode_untrusted(state)
     if type(found) is not list or len(found) != len(tables):
         raise RemoteProtocolError("not a state of this strategy")
     for rows, types in zip(found, tables, strict=True):
@@ -257,7 +257,7 @@ def _parse(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
 
 def _rank(value: bytes) -> tuple[int, Any, bytes]:
     """Numbers before texts, and these before everything else. Equal numbers of different types have an order, too."""
-    decoded = cbor.decode(value)
+    decoded = cbor.decode_untrusted(value)
     kind = (int, float, str).index(type(decoded)) if type(decoded) in (int, float, str) else 3
     return max(1, kind), decoded if kind < 3 else 0, value
 

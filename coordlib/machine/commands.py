@@ -38,7 +38,7 @@ from typing import (
 )
 
 from coordlib import errors
-from coordlib.cbor import MALFORMED, CBORError, encode, encode_interruptibly, read
+from coordlib.cbor import MALFORMED, CBORError, check_keys, encode, encode_interruptibly, read
 from coordlib.errors import (
     CoordError,
     FatalError,
@@ -427,8 +427,9 @@ _check_guard = check_of(tuple[Name, Uint])
 
 def _read(data: bytes) -> Any:
     try:
+        check_keys(data)
         return read(data)
-    except MALFORMED as error:
+    except (CBORError, *MALFORMED) as error:
         raise malformed(str(error)) from error
 
 

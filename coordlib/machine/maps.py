@@ -301,7 +301,9 @@ class Maps(Kind):
         value: Any = 0
         if record is not None:
             try:
-                value = read(record[_PREFIX:])
+                value = read(
+                    record[_PREFIX : _PREFIX + 9]
+                )  # the longest int; any other value is not worth decoding
             except MALFORMED:
                 value = None
             if type(value) is not int:

@@ -21,7 +21,7 @@ import hmac
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from coordlib.cbor import decode, encode
+from coordlib.cbor import decode_untrusted, encode
 from coordlib.errors import AuthenticationError
 from coordlib.machine.transactions import Transactions
 from coordlib.ops.request import Do, Request, StepResult, Success
@@ -82,7 +82,7 @@ def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[
         if any(
             hmac.compare_digest(expected, macs[at : at + MAC_SIZE]) for at in range(0, len(macs), MAC_SIZE)
         ):
-            return list(decode(body))
+            return list(decode_untrusted(body))
     raise AuthenticationError(
         "the transaction's header is not authentic, so nothing was done. Caller and callee need the same cluster and "
         "secret, and a proxy must not change the method, the path or the query"

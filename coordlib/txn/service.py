@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from coordlib.cbor import CBORError, decode, encode
+from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
 from coordlib.ops.request import Do, Failure, Request, StepResult
 from coordlib.txn.branches import BranchFailed, Finish
@@ -134,7 +134,7 @@ class ErrorReport(NamedTuple):
 
 def _decode(body: bytes, size: int, kind: str) -> list[Any]:
     try:
-        items = decode(body)
+        items = decode_untrusted(body)
     except CBORError as error:
         raise RemoteProtocolError(f"malformed {kind}: {error}") from error
     if type(items) is not list or len(items) != size or items[0] != FORMAT:

@@ -14,8 +14,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib import cbor
-from coordlib.api.core.codec import encode_value
+from coordlib.api.core.codec import decode_value, encode_value
 from coordlib.errors import ProtocolError, RemoteProtocolError
+from coordlib.machine import Limits
+from coordlib.machine.commands import decode_query
 from coordlib.machine.locks import Locks
 
 VECTORS: dict[str, Any] = json.loads(
@@ -169,3 +171,30 @@ def test_a_request_is_encoded_without_a_call_that_would_swallow_ctrl_c() -> None
         sys.setprofile(None)
     assert "__instancecheck__" not in called
     assert cbor2.dumps(Locks.obstacle.part([b"a"], 1)) in bodies
+
+
+@pytest.mark.parametrize("key", [2**61, -1, 1.5, (1, 2), None, cbor2.CBORTag(37, bytes(16))], ids=repr)
+def test_large_data_of_a_client_may_have_only_strings_as_keys(key: object) -> None:
+    """The hashes of other keys are predictable, so a map of them can take quadratic time to build."""
+    padding = "x" * cbor.UNCHECKED_SIZE_BYTES_MAX
+    data = cbor.encode([padding, [], {"a": [1.5, 2**40, cbor2.CBORTag(4, [{"b": {}, key: 0}])]}])
+    with pytest.raises(cbor.CBORError, match="not a string"):
+        cbor.decode_untrusted(data)
+    with pytest.raises(cbor.CBORError, match="not a string"):
+        decode_value(data)
+    with pytest.raises(RemoteProtocolError, match="not a string"):
+        decode_query(data, Limits())
+
+
+@fuzz
+@given(
+    st.recursive(
+        st.none() | st.integers() | st.floats() | st.text() | st.binary(),
+        lambda items: st.lists(items) | st.dictionaries(st.text() | st.binary(), items),
+    )
+)
+def test_the_check_of_keys_keeps_its_place_in_any_data(value: object) -> None:
+    padding = bytes(cbor.UNCHECKED_SIZE_BYTES_MAX)
+    cbor.check_keys(cbor.encode({"padding": padding, "value": value, "last": 0}))
+    with pytest.raises(cbor.CBORError):
+        cbor.check_keys(cbor.encode({"padding": padding, "value": value, 0: 0}))

@@ -9,6 +9,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
+from cbor2 import CBORTag
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -104,6 +105,8 @@ class Point(NamedTuple):
         ([(1, 2**63)], r"value\[0\]\[1\] cannot .* 64 bits"),
         ({"a": float("nan")}, r"value\['a'\] .* finite"),
         ([Decimal("Infinity")], r"value\[0\] .* finite"),
+        ([Decimal(10**1000)], r"value\[0\] .* 1000 digits"),
+        ([Decimal("1E+10001")], r"value\[0\] .* exponent"),
         ([{1: 2}], r"value\[0\] .* must be str"),
         ([Point(1)], r"value\[0\] .* its type is Point"),
         ({"x": {1}}, r"value\['x'\] .* its type is set"),
@@ -135,6 +138,29 @@ def test_bytes_that_no_codec_has_written_are_a_protocol_error(data: bytes) -> No
         decode_value(data)
     except CBORError:
         pass
+
+
+@pytest.mark.parametrize(
+    "text", ["9" * 1000 + "E-10000", "-" + "9" * 1000 + "E+10000"], ids=["smallest", "largest"]
+)
+def test_the_longest_decimals_come_back(text: str) -> None:
+    assert decode_value(encode_value(Decimal(text))).as_tuple() == Decimal(text).as_tuple()
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        10**1000,
+        -(10**1000),
+        CBORTag(4, [0, 10**1000]),
+        CBORTag(4, [10**9, 1]),
+        CBORTag(4, [0, "1"]),
+    ],
+    ids=range(5),
+)
+def test_numbers_that_would_freeze_a_reader_are_refused(item: object) -> None:
+    with pytest.raises(CBORError):
+        decode_value(encode_canonical(item))
 
 
 @pytest.mark.parametrize("encoded", ["c100", "d81c80", "d8236161", "d81b816161", "d81b00", "d9010280"])
@@ -199,3 +225,9 @@ def test_a_key_has_at_most_4_kib() -> None:
 @given(st.dictionaries(st.text("abé", max_size=30), st.integers(0, 300) | st.just(1.5), max_size=4))
 def test_a_dict_has_the_canonical_bytes(value: dict[str, Any]) -> None:
     assert encode_canonical([value]) == encode_value([value])
+
+
+@pytest.mark.parametrize("zone", ["Mars/Olympus", "../../etc/passwd", "a/" * 5000 + "b"], ids=range(3))
+def test_a_time_in_an_unknown_zone_keeps_its_offset(zone: str) -> None:
+    stored = encode_canonical(CBORTag(27, ["python/datetime", "2026-01-31T00:00:00+00:00", zone]))
+    assert decode_value(stored) == datetime(2026, 1, 31, tzinfo=UTC)

@@ -6,7 +6,7 @@ A value comes back as it was put. It has one of these types, and not a subclass 
 
 * None, bool, int (64 bits), float (finite), str, bytes;
 * list, tuple, and dict (with str keys, whose order is not kept);
-* datetime, date, Decimal (finite), UUID.
+* datetime, date, Decimal (finite, with at most 1,000 digits and an exponent within 10,000 of zero), UUID.
 
 Two values have the same bytes if they are equal and Python writes them alike. So these differ: 1, 1.0 and True; [1] and (1,);
 Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime keeps its `ZoneInfo`. Of any other time zone it
@@ -23,9 +23,10 @@ import math
 from collections.abc import Callable, Iterable
 from datetime import date, datetime
 from decimal import Decimal
+from functools import cache, partial
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo, available_timezones
 
 import cbor2
 
@@ -51,6 +52,11 @@ DEPTH_MAX: Final = 12
 KEY_SIZE_BYTES_MAX: Final = 4096
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 NAME_SIZE_BYTES_MAX: Final = 255
+
+# Converting between Decimal and int takes quadratic time. PostgreSQL has the same limit for the precision of a NUMERIC.
+DECIMAL_DIGITS_MAX: Final = 1000
+DECIMAL_EXPONENT_MAX: Final = 10_000
+_MANTISSA_LIMIT: Final = 10**DECIMAL_DIGITS_MAX
 
 OBJECT_TAG: Final = 27
 """[type name, arguments...], for types without a tag of their own. Source: http://cbor.schmorp.de/generic-object"""
@@ -191,6 +197,11 @@ def _tag(value: Any) -> cbor2.CBORTag:
         sign, digits, exponent = value.as_tuple()
         if not isinstance(exponent, int):
             raise Unfit(f"{value} is not a finite number; use None or a str")
+        if len(digits) > DECIMAL_DIGITS_MAX or abs(exponent) > DECIMAL_EXPONENT_MAX:
+            raise Unfit(
+                f"a Decimal may have {DECIMAL_DIGITS_MAX} digits and an exponent within {DECIMAL_EXPONENT_MAX} of zero; "
+                "round it, or use a str"
+            )
         return cbor2.CBORTag(4, [exponent, int(Decimal((sign, digits, 0)))])
     raise Unfit(
         f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, Decimal or "
@@ -205,19 +216,46 @@ def _restore(content: Any, _: bool) -> Any:
         return tuple(arguments)
     if name == "python/datetime":
         return _restore_datetime(*arguments)
-    raise ValueError(f"unknown type {name!r}")
+    raise ValueError(f"unknown type {name!r:.50}")
+
+
+def _restore_big_integer(content: Any, _: bool, *, is_negative: bool) -> int:
+    """Decode the content of tag 2 or 3, which `encode_value` writes only for the mantissa of a Decimal."""
+    if type(content) is not bytes:
+        raise ValueError("a big integer must be a byte string")
+    number = ~int.from_bytes(content) if is_negative else int.from_bytes(content)
+    if abs(number) >= _MANTISSA_LIMIT:
+        raise ValueError(f"a number has more than {DECIMAL_DIGITS_MAX} digits")
+    return number
+
+
+def _restore_decimal(content: Any, _: bool) -> Decimal:
+    exponent, mantissa = content
+    if type(exponent) is not int or type(mantissa) is not int or abs(exponent) > DECIMAL_EXPONENT_MAX:
+        raise ValueError("a Decimal must consist of two integers, and its exponent must be within range")
+    return Decimal(f"{mantissa}E{exponent}")
 
 
 def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
     value = datetime.fromisoformat(text)
-    try:
-        return value if zone is None else value.replace(tzinfo=ZoneInfo(zone), fold=fold)
-    except ZoneInfoNotFoundError:  # on this host: the offset still gives the instant
-        return value
+    if zone is None or zone.removeprefix("posix/").removeprefix("right/") not in _known_zones():
+        return value  # if this host lacks the zone, the offset still gives the instant
+    return value.replace(tzinfo=ZoneInfo(zone), fold=fold)
 
 
-# cbor2 itself decodes date/time strings, big integers (in Decimals), Decimals, UUIDs and dates.
-_TAGS: Final = cbor.allow_tags({**dict.fromkeys((0, 2, 3, 4, 37, 1004)), OBJECT_TAG: _restore})
+# `ZoneInfo` searches the disk and tries imports for each unknown name, and one value can hold thousands of them.
+_known_zones: Final = cache(available_timezones)
+
+
+_TAGS: Final = cbor.allow_tags(
+    {
+        **dict.fromkeys((0, 37, 1004)),  # cbor2 itself decodes date/time strings, UUIDs and dates
+        2: partial(_restore_big_integer, is_negative=False),
+        3: partial(_restore_big_integer, is_negative=True),
+        4: _restore_decimal,
+        OBJECT_TAG: _restore,
+    }
+)
 
 
 def encode_value(value: Any, root: str = "value") -> bytes:
@@ -244,10 +282,12 @@ def encode_value(value: Any, root: str = "value") -> bytes:
 
 def decode_value(data: bytes) -> Any:
     """
+    Decode a value. This takes time in proportion to its size, even if a hostile client has written it.
+
     Raises:
         CBORError: `encode_value` has not written this.
     """
-    return cbor.decode(data, tags=_TAGS, depth_max=3 * DEPTH_MAX)
+    return cbor.decode_untrusted(data, tags=_TAGS, depth_max=3 * DEPTH_MAX)
 
 
 CANONICAL: Final = Codec(encode_value, decode_value)

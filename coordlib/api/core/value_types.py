@@ -17,13 +17,14 @@ from __future__ import annotations
 
 import sys
 from collections import abc
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import cache, partial
+from itertools import groupby
 from types import NoneType, UnionType
 from typing import (
     Annotated,
@@ -40,7 +41,7 @@ from typing import (
 )
 from uuid import UUID
 
-from coordlib.api.core.codec import Codec, Unfit, decode_value, encode_value
+from coordlib.api.core.codec import DECIMAL_DIGITS_MAX, Codec, Unfit, decode_value, encode_value
 from coordlib.errors import UsageError
 
 __all__ = ["TypedCodec", "codec_for", "describe", "field_names"]
@@ -59,6 +60,9 @@ _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
     UUID: lambda value: UUID(int=value.int),
 }
 """The types that `codec` stores, and how an object of a subclass becomes one of the type itself."""
+
+EQUAL_HASHES_MAX: Final = 64
+"""The number of items of one set, or keys of one dict, that may have the same hash."""
 
 _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
@@ -187,13 +191,26 @@ def _convert_dict(arguments: tuple[Any, ...], value: Any, is_stored: bool) -> di
         try:
             key = _convert(key_kind, key, is_stored=is_stored)
         except Unfit as unfit:
-            if not (is_stored and key.removeprefix("-").isdecimal()):
+            is_number = (
+                type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
+            )
+            if not (is_stored and is_number):
                 raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
             return _convert(key_kind, int(key), is_stored=True)
         return str(key) if type(key) is int and not is_stored else key
 
     parts = _convert_parts(value.items(), lambda _: kind, "[{!r:.50}]", is_stored)
-    return {convert_key(key): part for key, part in parts.items()}
+    keys = list(map(convert_key, parts))
+    _check_hashes(keys)
+    return dict(zip(keys, parts.values(), strict=True))
+
+
+def _check_hashes(items: Collection[Any]) -> None:
+    """Refuse items whose set would take quadratic time to build. The hashes of numbers and UUIDs are predictable."""
+    if len(items) > EQUAL_HASHES_MAX:
+        hashes = _call(lambda: sorted(map(hash, items)), "set")
+        if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
+            raise Unfit(f"more than {EQUAL_HASHES_MAX} of its items have the same hash; use a list")
 
 
 def _convert_items(origin: type, arguments: tuple[Any, ...], value: Any, is_stored: bool) -> Any:
@@ -206,8 +223,11 @@ def _convert_items(origin: type, arguments: tuple[Any, ...], value: Any, is_stor
     else:
         arguments = (*arguments, Any)[:1] * len(value)
     items = _convert_parts(enumerate(value), arguments.__getitem__, "[{}]", is_stored).values()
+    if is_set and is_stored:
+        _check_hashes(items)
+        return _call(partial(_SETS[origin], items), "set")
     if is_set:
-        return _call(partial(_SETS[origin], items), "set") if is_stored else sorted(items, key=encode_value)
+        return sorted(items, key=encode_value)
     if isinstance(value, str | bytes):  # these are sequences, too
         return value
     return tuple(items) if isinstance(value, tuple) else list(items)

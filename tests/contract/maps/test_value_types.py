@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import json
 import pickle
+import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,11 +13,13 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from http import HTTPStatus
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar, assert_type
+from uuid import UUID
 
 import pytest
 
 import coordlib
 from coordlib import ABSENT, AsyncMap, Equals, Map, Put
+from coordlib.api.core.codec import Unfit, encode_value
 from coordlib.api.core.value_types import codec_for
 from coordlib.types import EventualMap
 
@@ -398,3 +401,14 @@ def test_values_that_python_writes_differently_are_different_values(cluster: coo
         assert not ours.compare_and_set("k", equal, "new")
         assert repr(ours["k"]) == repr(value)
         assert ours.compare_and_set("k", ours["k"], "new")
+
+
+def test_a_set_or_dict_whose_items_all_collide_is_refused() -> None:
+    """Building it would take quadratic time."""
+    numbers = [index * sys.hash_info.modulus for index in range(100)]
+    for kind, stored in (
+        (set[UUID], [UUID(int=number) for number in numbers]),
+        (dict[int, int], dict.fromkeys(map(str, numbers), 0)),
+    ):
+        with pytest.raises(Unfit, match="same hash"):
+            codec_for(kind).decode(encode_value(stored))
