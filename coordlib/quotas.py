@@ -26,6 +26,7 @@ REMEDIES: Final = {
     "id_generators_max": "use the names of ids that exist, because a name is never forgotten",
     "id_workers_max": "close handles that mint ids, so that their workers are used again",
     "tx_outcomes_max": "finish transactions (`coordlib tx in-doubt` shows them)",
+    "eventual_maps_max": "use fewer eventual maps in this process, for example one with a prefix in its keys",
     "eventual_size_bytes_max": "delete keys of eventual maps",
     "eventual_total_bytes_max": "wait until deletions are forgotten, after three days, and give new keys a ttl",
 }

@@ -15,7 +15,6 @@ import heapq
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
-from functools import lru_cache
 from itertools import takewhile
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -26,8 +25,9 @@ from coordlib.eventual.log import ChangeLog, KeyChange, Place, Row
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Stamp, Strategy, strategy_number
 from coordlib.quotas import Quotas, exceeded
 
-__all__ = ["Changes", "Contents", "KeyChange", "Replica", "Usage", "Watcher", "with_all_strategies"]
+__all__ = ["OPEN_MAPS_MAX", "Changes", "Contents", "KeyChange", "Replica", "Usage", "Watcher"]
 
+OPEN_MAPS_MAX: Final = 4096  # in one process, because each of its queries names them all
 ENTRY_OVERHEAD_BYTES: Final = 300  # of a key in memory, measured
 STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # that this process writes
 MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # more cannot be sent
@@ -88,10 +88,9 @@ def _nobody() -> None:
     """Nobody waits."""
 
 
-@lru_cache(maxsize=256)
-def with_all_strategies(maps: tuple[bytes, ...]) -> frozenset[bytes]:
-    """The ids of all maps that have the names of these. A client gets them all, to notice that its strategy is wrong."""
-    return frozenset(bytes([number]) + id[1:] for id in maps for number in STRATEGIES)
+def _with_all_strategies(name: bytes) -> list[bytes]:
+    """Return the ids of all maps that can have this name."""
+    return [bytes([number]) + name for number in STRATEGIES]
 
 
 class Contents:
@@ -189,9 +188,13 @@ class Replica:
 
         Raises:
             UsageError: There is no such strategy.
+            QuotaExceeded: `OPEN_MAPS_MAX` other maps are open.
         """
+        id = bytes([strategy_number(strategy)]) + name.encode()
         with self.lock:
-            return self._contents(bytes([strategy_number(strategy)]) + name.encode())
+            if id not in self.maps and len(self.maps) >= OPEN_MAPS_MAX:
+                raise exceeded("eventual_maps_max", OPEN_MAPS_MAX, len(self.maps) + 1)
+            return self._contents(id)
 
     def check_strategy(self, contents: Contents) -> None:
         """
@@ -200,7 +203,7 @@ class Replica:
         """
         if contents.entries:
             return
-        for id in with_all_strategies((contents.id,)):
+        for id in _with_all_strategies(contents.id[1:]):
             if id != contents.id and (other := self.maps.get(id)) is not None and other.entries:
                 raise UsageError(
                     f"the eventual map {id[1:].decode()!r} has resolve={other.strategy.name!r}, not "
@@ -292,19 +295,20 @@ class Replica:
 
         Args:
             size_bytes_max: Of the rows. The first one comes in any case.
-            maps: Only these. Empty: all.
+            maps: Only the maps with the names of these, whatever their strategy, so that a client notices if its own is
+                wrong. Empty: all.
             seen: Run of a replica -> the number up to which the asker has its changes. They are left out.
             coming: Run of a replica -> a number here. Stop before a later change that came from this run: the asker will soon
                 have it from there.
         """
         rows: list[KeyChange] = []
-        up_to = since
+        up_to, names = since, {id[1:] for id in maps}
         with self.lock:
-            for looked, (number, id, key, source) in enumerate(self._rows(since, maps)):
+            for looked, (number, id, key, source) in enumerate(self._rows(since, names)):
                 if looked == ROWS_MAX:
                     return Changes(rows, up_to, False)
                 is_known = source is not None and seen.get(source.run, -1) >= source.number
-                if not is_known and (not maps or id in maps):
+                if not is_known and (not names or id[1:] in names):
                     state = self.maps[id].entries[key][0]
                     size_bytes_max -= len(key) + len(state)
                     if (size_bytes_max < 0 and rows) or (source and coming.get(source.run, number) < number):
@@ -313,10 +317,11 @@ class Replica:
                 up_to = number
             return Changes(rows, self.log.last, True)
 
-    def _rows(self, since: int, maps: Collection[bytes]) -> Iterable[Row]:
+    def _rows(self, since: int, names: Collection[bytes]) -> Iterable[Row]:
         """The log after a number. The first reading of small maps does not look at the keys of all others."""
-        wanted = [] if since else [self.maps[id] for id in maps if id in self.maps]
-        if since or not maps or sum(len(contents.entries) for contents in wanted) > ROWS_MAX:
+        ids = (id for name in names for id in _with_all_strategies(name))
+        wanted = [] if since else [self.maps[id] for id in ids if id in self.maps]
+        if since or not names or sum(len(contents.entries) for contents in wanted) > ROWS_MAX:
             return self.log.after(since)
         return sorted(
             Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items()

@@ -14,7 +14,8 @@ from coordlib.machine import commands
 from coordlib.node.common.effects import Effects
 from coordlib.node.common.timers import NEVER, Timer
 from coordlib.ops.request import Interruption, Request
-from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
+from coordlib.quotas import too_large
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply
 
 __all__ = ["POLL_MS_MIN", "LocalClient"]
 
@@ -75,6 +76,12 @@ class LocalClient:
             asked = self._by_question.get((request.sequence, request.body))
             if asked is not None and request in asked.requests:
                 self._end(asked, request, b"", None)
+            return
+        if len(request.body) > BODY_SIZE_BYTES_MAX:
+            request.error = too_large(
+                "the query", "entry_size_bytes_max", BODY_SIZE_BYTES_MAX, len(request.body)
+            )
+            self._out.completed.append(request)
             return
         if self.pending_count >= self._pending_max:
             text = (

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from coordlib.eventual.log import Place
-from coordlib.eventual.replica import Replica, Usage, with_all_strategies
+from coordlib.eventual.replica import Replica, Usage
 from coordlib.node.common.calls import CallNode
 from coordlib.node.common.effects import Effects, Source
 from coordlib.node.common.timers import NEVER, Timer
@@ -284,7 +284,7 @@ class Gossip(ABC):
         changes = replica.changes(
             peer.has,
             REPLY_SIZE_BYTES,
-            maps=with_all_strategies(query.maps),
+            maps=query.maps,
             seen=dict(query.seen),
             coming=coming,
         )

@@ -13,8 +13,10 @@ from coordlib import cbor
 from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.eventual.clock import HybridClock, milliseconds_of
 from coordlib.eventual.log import SEGMENT_ROWS, ChangeLog, KeyChange, Place
-from coordlib.eventual.replica import Replica, Watcher
+from coordlib.eventual.replica import OPEN_MAPS_MAX, Replica, Watcher
 from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp
+from coordlib.wire.messages import GossipQuery
+from coordlib.wire.schema import decode_messages, encode_messages
 from tests.interruption import Signal, interrupted
 from tests.replicas import WALL_MS, new_replica
 
@@ -472,3 +474,16 @@ def test_writers_wake_the_node_once() -> None:
     replica.has_news = False
     put(replica, b"a", b"")
     assert len(woken) == 2
+
+
+def test_one_map_too_many_is_refused_and_the_others_still_fit_into_a_query() -> None:
+    replica = new_replica(1)
+    for number in range(OPEN_MAPS_MAX):
+        replica.open(f"{number:0255}", "last-writer-wins")
+    with pytest.raises(QuotaExceeded, match="eventual_maps_max"):
+        replica.open("another", "last-writer-wins")
+    replica.open(f"{0:0255}", "last-writer-wins")
+    # Other processes may use each name with every other strategy, which adds those maps to this replica.
+    maps = tuple(bytes([number]) + id[1:] for id in replica.maps for number in STRATEGIES)
+    batch = [(0, GossipQuery(1, 0, 1, Place(0, 0), maps, ()))]
+    assert decode_messages(encode_messages(batch)) == batch

@@ -488,3 +488,13 @@ def test_wiped_links_neither_send_nor_receive(bench: Bench) -> None:
     assert not bench.links.reply(b"r1", [(0, StatusQuery(1))])
     bench.arrive(b"r1", client.seal(QUERY))
     assert len(bench.ears.heard) == 1
+
+
+def test_a_client_that_is_turned_away_after_the_handshake_can_say_why(bench: Bench) -> None:
+    client = identity("c", is_member=False)
+    bench.links = Links(cast(FrameTransport, bench.wires), KEYS, client, bench.ears, random_bytes=os.urandom)
+    bench.links.connect("tcp://n2:1", "n2")
+    bench.receive(ConnectionUp(1))
+    bench.receive(bench.welcome())
+    bench.receive(ConnectionDown(1))
+    assert "too many clients" in bench.links.problems["n2"]

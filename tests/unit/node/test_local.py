@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordlib.config import Tuning
-from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded, RevisionCompacted
+from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded, RevisionCompacted, UsageError
 from coordlib.machine import Limits, commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
@@ -14,7 +14,7 @@ from coordlib.node.client.local_queries import SILENCE_MS, LocalClient
 from coordlib.node.common.effects import Effects
 from coordlib.node.member.local_queries import LocalService
 from coordlib.ops.request import Interruption, Request
-from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply, RequestKind
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply, RequestKind
 from tests.unit.machine.test_streams import Shop
 from tests.unit.node.scripted_log import Log
 from tests.unit.node.test_requests import ready_leader
@@ -301,3 +301,11 @@ def test_every_request_ends() -> None:
     client.local.fail_all(error)
     assert client.ended() == [closed]
     assert client.local.pending_count == 0
+
+
+def test_a_query_that_no_member_would_accept_is_refused_at_once() -> None:
+    client = LocalClient(Effects(0), Tuning(), 0)
+    request = Request(RequestKind.LOCAL_QUERY, bytes(BODY_SIZE_BYTES_MAX + 1))
+    client.submit(request, 0)
+    assert isinstance(request.error, UsageError)
+    assert client.outgoing == []
