@@ -21,12 +21,13 @@ MODULES = {
 }
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"backoff", "errors", "quotas", "cbor", "sharding", "fork", "system"}
+BASE = {"backoff", "errors", "escaping", "quotas", "cbor", "sharding", "fork", "system"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "fork": {"errors"},
     "system": {"errors", "fork"},
     "backoff": set(),
+    "escaping": set(),
     "cbor": {"errors"},
     "sharding": {"errors"},
     "quotas": {"errors"},

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import coordlib
+from coordlib.cli.output import show_error
 from coordlib.errors import CoordError
 from coordlib.ids import LAYOUTS
 from coordlib.settings import FLAG, MEMBER, SETTINGS, option_of
@@ -53,10 +54,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
         return code
     except CoordError as error:
-        print(f"coordlib {arguments.command}: {error.args[0] if error.args else error}", file=sys.stderr)
+        show_error(f"coordlib {arguments.command}: {error.args[0] if error.args else error}")
         return EXIT_ERROR
     except KeyboardInterrupt:
-        print(f"coordlib {arguments.command}: interrupted", file=sys.stderr)
+        show_error(f"coordlib {arguments.command}: interrupted")
         return EXIT_INTERRUPTED
     except BrokenPipeError:
         # The reader of our output (`| head`) has ended. Python must not write to it at exit either.

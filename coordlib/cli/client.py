@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.core.base import ask_gen
 from coordlib.cli.settings import client_settings, local_member_arguments
+from coordlib.escaping import printable
 from coordlib.ops.request import Destination
 from coordlib.wire.messages import RequestKind
 
@@ -82,6 +83,6 @@ class Client:
 
 def format_table(rows: Sequence[Sequence[object]]) -> list[str]:
     """Return a line for each row, with aligned columns. The first row is the header."""
-    cells = [[str(cell) for cell in row] for row in rows]
+    cells = [[printable(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from coordlib import system
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.config import Timing
 from coordlib.errors import CoordError
@@ -67,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
     except CoordError as error:
         findings.append((FAIL, f"settings: {error}"))
     for level, text in findings:
-        print(f"{level:<5}{text}")
+        show(f"{level:<5}{text}")
     return 1 if any(level == FAIL for level, _ in findings) else 0
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from coordlib.api.ids import WINDOW_MS_MAX
 from coordlib.cli.client import PAGE, Client
+from coordlib.cli.output import show
 from coordlib.errors import KeyMissing, UsageError
 from coordlib.ids import (
     DEFAULT,
@@ -65,13 +66,13 @@ def _inspect(arguments: argparse.Namespace) -> int:
     if arguments.name is not None and arguments.layout is not None:
         raise UsageError("give --name to use the layout of the cluster, or --layout, but not both")
     if arguments.name is None:
-        print(inspect(number, _preset(arguments) or DEFAULT))
+        show(inspect(number, _preset(arguments) or DEFAULT))
         return 0
     with Client(arguments) as client:
         layout = _replicated_layout(client, arguments.name)
         if layout is None:
             raise KeyMissing(f"the cluster has no generator called {arguments.name!r}")
-        print(client.cluster.ids(arguments.name, layout=layout).inspect(number))
+        show(client.cluster.ids(arguments.name, layout=layout).inspect(number))
     return 0
 
 
@@ -121,9 +122,9 @@ def _skip(arguments: argparse.Namespace) -> int:
         )
     floor = datetime.fromtimestamp(floor_ms / 1000, UTC).isoformat(timespec="seconds")
     if not is_raised:
-        print(f"nothing to do: all windows before {floor} are already skipped")
+        show(f"nothing to do: all windows before {floor} are already skipped")
         return 0
-    print(
+    show(
         f"skipped all windows before {floor}, and ended all leases. Applications may mint now; restart those that have "
         "minted since the restore"
     )

@@ -26,6 +26,7 @@ from typing import Final
 
 from coordlib import system
 from coordlib.cli.client import format_table
+from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
 from coordlib.config import check_name, check_secrets
 from coordlib.errors import ConfigError, UsageError
@@ -43,10 +44,10 @@ _UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 def run(arguments: argparse.Namespace) -> int:
     """Return 1 if a process does not have the secrets of this command yet."""
     if arguments.action == "new":
-        print(generate_secret(os.urandom))
+        show(generate_secret(os.urandom))
         return 0
     if arguments.action == "client":
-        print(_client_key(arguments))
+        show(_client_key(arguments))
         return 0
     is_rotating = arguments.action == "rotate"
     if is_rotating:
@@ -69,18 +70,18 @@ def run(arguments: argparse.Namespace) -> int:
                 for name in survey.endpoints
             }
         )
-        print(
-            *format_table([("member", "ids of its secrets"), *rows, ("(yours)", " ".join(ids))]), "", sep="\n"
-        )
+        show(*format_table([("member", "ids of its secrets"), *rows, ("(yours)", " ".join(ids))]), "")
     if obstacles:
-        print("Nothing was changed:" if is_rotating else "Not done yet:", *obstacles, sep="\n  - ")
+        show(
+            "Nothing was changed:" if is_rotating else "Not done yet:", *(f"  - {text}" for text in obstacles)
+        )
         return 1
     if is_rotating:
         _rotate(arguments.secret_file, settings.secrets, is_finishing=arguments.finish)
     elif len(ids) > 1:
-        print("All connected processes have the new secret. Next: `coordlib keys rotate --finish`.")
+        show("All connected processes have the new secret. Next: `coordlib keys rotate --finish`.")
     else:
-        print("All members accept only this secret.")
+        show("All members accept only this secret.")
     return 0
 
 
@@ -163,11 +164,11 @@ def _rotate(path: str, secrets: Sequence[str], *, is_finishing: bool) -> None:
         if is_finishing
         else "`coordlib keys rotate --finish`"
     )
-    print(
-        f"{path} now has {'only the new secret' if is_finishing else 'a new secret and the old one'}. Next:\n"
-        "  1. Copy it to all members and clients. Client keys must be derived from the new secret.\n"
-        "  2. Restart them, one host at a time. After each host, wait until `coordlib status` shows no problem.\n"
-        f"  3. Run {last}."
+    show(
+        f"{path} now has {'only the new secret' if is_finishing else 'a new secret and the old one'}. Next:",
+        "  1. Copy it to all members and clients. Client keys must be derived from the new secret.",
+        "  2. Restart them, one host at a time. After each host, wait until `coordlib status` shows no problem.",
+        f"  3. Run {last}.",
     )
 
 

@@ -11,6 +11,7 @@ from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.cli.client import Client, format_table
+from coordlib.cli.output import show
 from coordlib.machine.locks import Locks
 
 __all__ = ["run"]
@@ -22,17 +23,17 @@ def run(arguments: argparse.Namespace) -> int:
         if action == "break":
             was_held = _lock(client, name).break_(force=arguments.force)
             text = f"lock {name!r} was taken from its holders" if was_held else _not_held(client, name)
-            print(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
+            show(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
             return 0
         rows = (
             _list(client) if name is None else [each._asdict() for each in _lock(client, name).contenders()]
         )
         if arguments.json:
-            print(json.dumps(rows))
+            show(json.dumps(rows))
         elif not rows:
-            print("no lock is held" if name is None else _not_held(client, name))
+            show("no lock is held" if name is None else _not_held(client, name))
         else:
-            print("\n".join(format_table([list(rows[0]), *(list(row.values()) for row in rows)])))
+            show(*format_table([list(rows[0]), *(list(row.values()) for row in rows)]))
     return 0
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from typing import Any
 
 from coordlib.api.core.base import ABSENT
 from coordlib.api.maps.map import Map
 from coordlib.cli.client import Client
+from coordlib.cli.output import show, show_error
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
 from coordlib.machine.maps import Maps
@@ -37,9 +37,9 @@ def run(arguments: argparse.Namespace) -> int:
         if arguments.action == "rm" and items.delete(key):
             return 0
         if arguments.action == "get" and (value := items.get(key, ABSENT)) is not ABSENT:
-            print(to_json(value))
+            show(to_json(value))
             return 0
-    print(f"coordlib map: {arguments.map!r} has no key {key!r}", file=sys.stderr)
+    show_error(f"coordlib map: {arguments.map!r} has no key {key!r}")
     return 1
 
 

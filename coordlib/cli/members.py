@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from dataclasses import asdict
 
 from coordlib.api.admin.members import Members
 from coordlib.cli.client import Client, format_table
+from coordlib.cli.output import show, show_error
 from coordlib.errors import CommitTimeout, UsageError
 
 __all__ = ["run"]
@@ -21,17 +21,17 @@ def run(arguments: argparse.Namespace) -> int:
         try:
             _change(client.cluster.members, arguments)
         except CommitTimeout as error:
-            print(f"coordlib members: {error}", file=sys.stderr)
+            show_error(f"coordlib members: {error}")
             code = 1
         members = client.cluster.members.list()
     if arguments.json:
-        print(json.dumps([asdict(member) for member in members]))
+        show(json.dumps([asdict(member) for member in members]))
         return code
     rows = [(m.name, m.state, "yes" if m.is_up else "no", m.endpoint) for m in members]
-    print("\n".join(format_table([("member", "state", "answers", "endpoint"), *rows])))
+    show(*format_table([("member", "state", "answers", "endpoint"), *rows]))
     for member in members:
         if member.state == "joining" and not member.is_up:
-            print(f"Start {member.name} at {member.endpoint}. A new member needs an empty data_dir.")
+            show(f"Start {member.name} at {member.endpoint}. A new member needs an empty data_dir.")
     return code
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from coordlib.cli.client import Client
 from coordlib.cli.ids import time_ms
+from coordlib.cli.output import show
 from coordlib.cli.settings import member_arguments, stored_cluster
 from coordlib.config import ClientSettings, check_name, check_secrets, milliseconds
 from coordlib.errors import ConfigError, UsageError
@@ -57,14 +58,14 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _transfer(arguments: argparse.Namespace) -> None:
     with Client(arguments) as client:
-        print(f"{client.cluster.transfer_leadership(arguments.member)} leads")
+        show(f"{client.cluster.transfer_leadership(arguments.member)} leads")
 
 
 def _backup(arguments: argparse.Namespace) -> None:
     with Client(arguments) as client:
         revision = client.cluster.backup(arguments.file)
         content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
-    print(f"{arguments.file} has {content}: {os.path.getsize(arguments.file):,} bytes")
+    show(f"{arguments.file} has {content}: {os.path.getsize(arguments.file):,} bytes")
 
 
 def _restore(arguments: argparse.Namespace) -> None:
@@ -79,14 +80,14 @@ def _restore(arguments: argparse.Namespace) -> None:
     if values.get("log"):
         with stored_cluster(values["log"], values["name"], values.get("secret")) as stored:
             stored.restore(pieces, wall_ms(), not_before_ms)
-        print(f"restored {arguments.file} into {stored.address}. All locks are free. Start the applications")
+        show(f"restored {arguments.file} into {stored.address}. All locks are free. Start the applications")
         return
     for shard in range(values["shards"]):
         _refuse_leader(_ask(values, shard, (), arguments.timeout))
     machine = restore(
         pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms, values["shards"]
     )
-    print(f"restored {arguments.file} into {values['data_dir']}")
+    show(f"restored {arguments.file} into {values['data_dir']}")
     _print_next_steps(values, machine)
 
 
@@ -142,9 +143,9 @@ def _repair(arguments: argparse.Namespace) -> None:
                 f"Start {node}, and use `coordlib members replace` for lost members"
             )
         for text in by_shard([[shard.loss()] for shard in shards]):
-            print(f"WARNING: {text}")
-        print(
-            "A repair LOSES all acknowledged writes that only the missing members have. It cannot be undone.\n"
+            show(f"WARNING: {text}")
+        show(
+            "A repair LOSES all acknowledged writes that only the missing members have. It cannot be undone.",
             "If these members still run behind a broken network, there will be two clusters that grant the same locks.",
             flush=True,
         )
@@ -154,7 +155,7 @@ def _repair(arguments: argparse.Namespace) -> None:
             )
         for shard in shards:
             repair(shard.storage, shard.found, shard.machine, wall_ms(), not_before_ms)
-    print(f"repaired {directory}")
+    show(f"repaired {directory}")
     _print_next_steps(values, shards[0].machine)
 
 
@@ -166,7 +167,7 @@ def _move(arguments: argparse.Namespace) -> None:
     with stored_cluster(arguments.to or arguments.source, cluster, values.get("secret")) as stored:
         if arguments.source:
             machine = stored.move_out(directory, node, wall_ms(), not_before_ms)
-            print(f"moved into {directory}. No member starts with {stored.address} any more")
+            show(f"moved into {directory}. No member starts with {stored.address} any more")
             _print_next_steps(values, machine)
             return
         if not os.path.exists(os.path.join(directory, IDENTITY_NAME)):
@@ -175,13 +176,13 @@ def _move(arguments: argparse.Namespace) -> None:
         with closing(open_directory(directory, stored.moved_name if is_closed else cluster, node)) as storage:
             member = _Survivor(storage, values, 0, arguments.timeout)
             awaited = stored.move_in(directory, member.found, member.machine, wall_ms(), not_before_ms)
-    print(f"{directory} is closed: no member starts there any more")
+    show(f"{directory} is closed: no member starts there any more")
     if awaited:
-        print(
+        show(
             f"The move is NOT complete yet. Now run the same command at {' or '.join(awaited)}, even if it ran there before"
         )
     else:
-        print(
+        show(
             f"The move is complete. All locks are free. Start the applications with the log {stored.address}, without data_dir"
         )
 
@@ -225,7 +226,7 @@ def _ask(
         while time.monotonic() < deadline and not awaited <= set(driver.stats()["connected"]):
             time.sleep(LOOK_SECONDS)
         for problem in driver.stats()["wire_problems"].values():
-            print(f"WARNING: a member may be running: {problem}")
+            show(f"WARNING: a member may be running: {problem}")
         return driver.ask_status(seconds)
     finally:
         driver.stop(0)
@@ -242,14 +243,14 @@ def _refuse_leader(statuses: dict[str, dict[str, Any]]) -> None:
 
 def _print_next_steps(values: dict[str, Any], machine: Machine) -> None:
     node = values["node"]
-    print(
-        f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. All locks are free.\n"
-        f"1. Start {node}.\n"
-        "2. Start the other members with empty directories, and add them:"
+    show(
+        f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. All locks are free.",
+        f"1. Start {node}.",
+        "2. Start the other members with empty directories, and add them:",
     )
     others = [f"{name}={endpoint}" for name, endpoint in values["members"].items() if name != node]
-    print("     coordlib members add", *(others or ["NAME=ENDPOINT ..."]))
-    print("3. Restart all applications. If they use transactions, look at `coordlib tx in-doubt`.")
+    show(f"     coordlib members add {' '.join(others) or 'NAME=ENDPOINT ...'}")
+    show("3. Restart all applications. If they use transactions, look at `coordlib tx in-doubt`.")
 
 
 def _time(time_ms: int) -> str:

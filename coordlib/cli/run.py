@@ -6,7 +6,6 @@ import argparse
 import os
 import signal
 import subprocess
-import sys
 import time
 from contextlib import suppress
 from types import FrameType
@@ -15,6 +14,7 @@ from typing import Final
 from coordlib import system
 from coordlib.api.locks.grants import Grant
 from coordlib.cli.client import Client
+from coordlib.cli.output import show_error
 from coordlib.config import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
 
@@ -58,7 +58,7 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _fail(message: object, status: int) -> int:
-    print(f"coordlib locks run: {message}", file=sys.stderr)
+    show_error(f"coordlib locks run: {message}")
     return status
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import logging
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,6 +13,7 @@ from typing import Any, Final, cast
 
 from coordlib import fork
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.cli.output import show, show_error
 from coordlib.cli.settings import member_arguments
 from coordlib.config import MemberSettings
 from coordlib.errors import ConfigError, FatalError, StartError
@@ -68,14 +68,14 @@ def run(arguments: argparse.Namespace) -> int:
 
                 application = cluster.asgi(read_only=not arguments.http_writable)
                 url = stack.enter_context(serving(application, arguments.http))
-                print(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
+                show(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
                 cluster.start(wait=False)
             if driver is None:
                 _watch_handle(cluster, settings)
             else:
                 _watch_member(driver, settings)
         except _StopRequested:
-            print("coordlib: stopping", file=sys.stderr)
+            show_error("coordlib: stopping")
     return 0
 
 
@@ -144,7 +144,7 @@ def _watch_handle(cluster: Cluster, settings: MemberSettings) -> None:
 def _announce(stats: dict[str, Any], settings: MemberSettings) -> None:
     node = stats.get("node", settings.node)
     endpoint = settings.members.get(node) or stats["members"][node]["endpoint"]
-    print(
+    show(
         f"coordlib: {node} serves cluster {settings.cluster!r} at {endpoint}; "
         f"{stats.get('leader') or 'no member'} leads term {stats.get('term', 0)}",
         flush=True,

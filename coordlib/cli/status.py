@@ -8,6 +8,7 @@ import os
 
 from coordlib import fork
 from coordlib.cli.client import format_table
+from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
 from coordlib.monitoring.health import Survey, by_shard, format_rate, headline_of, problems_of
@@ -36,7 +37,7 @@ def run(arguments: argparse.Namespace) -> int:
         if not arguments.json:
             raise
         reasons = [line.removeprefix("  - ") for line in error.message.splitlines()]
-        print(json.dumps({"cluster": settings.cluster, "members": {}, "problems": reasons}))
+        show(json.dumps({"cluster": settings.cluster, "members": {}, "problems": reasons}))
         return 2
     if arguments.json:
         answer = {
@@ -45,9 +46,9 @@ def run(arguments: argparse.Namespace) -> int:
             "problems": problems_of(surveys),
         }
         shards = {"shards": [survey.statuses for survey in surveys]} if len(surveys) > 1 else {}
-        print(json.dumps({**answer, **shards}, sort_keys=True))
+        show(json.dumps({**answer, **shards}, sort_keys=True))
     else:
-        print(render(*surveys))
+        show(*render(*surveys))
     are_named_up = all(
         names.get(named) in survey.statuses for named in settings.endpoints for survey in surveys
     )
@@ -55,8 +56,8 @@ def run(arguments: argparse.Namespace) -> int:
     return 0 if all(survey.leader for survey in surveys) and (are_named_up or are_all_up) else 1
 
 
-def render(*surveys: Survey) -> str:
-    """Return the status as text: a table of the members, then the problems."""
+def render(*surveys: Survey) -> list[str]:
+    """Return the status as lines of text: a table of the members, then the problems."""
     columns = (
         "shard",
         "member",
@@ -86,7 +87,7 @@ def render(*surveys: Survey) -> str:
     ):
         if texts:
             lines += ["", title, *(f"  - {text}" for text in texts)]
-    return "\n".join(lines)
+    return lines
 
 
 def _numbers(survey: Survey, name: str) -> list[object]:

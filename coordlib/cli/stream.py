@@ -9,6 +9,7 @@ from coordlib import ANY
 from coordlib.api.core.positions import with_part
 from coordlib.api.streams.stream import Event
 from coordlib.cli.client import Client
+from coordlib.cli.output import show
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
 from coordlib.machine.streams import Streams
@@ -45,12 +46,12 @@ def _append(arguments: argparse.Namespace, client: Client) -> None:
     if not isinstance(data, dict):
         raise UsageError(f"the data of an event is a JSON object. {advice}")
     expected = ANY if arguments.expected is None else arguments.expected
-    print(client.cluster.stream(arguments.stream).append((arguments.type, data), expected=expected).version)
+    show(client.cluster.stream(arguments.stream).append((arguments.type, data), expected=expected).version)
 
 
 def _follow(arguments: argparse.Namespace, client: Client) -> None:
     for event in client.cluster.subscribe(after=arguments.after, category=arguments.category):
-        print(to_json({"stream": event.stream, **_fields(event)}), flush=True)
+        show(to_json({"stream": event.stream, **_fields(event)}), flush=True)
 
 
 def _fields(event: Event) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 from coordlib import system
 from coordlib.cli.client import PAGE, Client, format_table
 from coordlib.cli.ids import time_ms
+from coordlib.cli.output import show
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
@@ -188,13 +189,13 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
         for gtid, status, reason, _revision, pending in rows[: arguments.count]
     ]
     if arguments.json:
-        print(json.dumps(table))
+        show(json.dumps(table))
     elif not table:
-        print("no unfinished transactions" if arguments.pending else "no decided transactions")
+        show("no unfinished transactions" if arguments.pending else "no decided transactions")
     else:
-        print("\n".join(format_table([list(table[0]), *(list(row.values()) for row in table)])))
+        show(*format_table([list(table[0]), *(list(row.values()) for row in table)]))
         if len(rows) > len(table):
-            print("... and older ones (-n)")
+            show("... and older ones (-n)")
     return 0
 
 
@@ -236,16 +237,16 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
     begun_ms = mint_ms_of(gtid) + client.date_offset_ms
     age_ms = max(0, wall_ms() - begun_ms)
     if arguments.json:
-        print(json.dumps({"begun_ms": begun_ms, "age_ms": age_ms, **_state_json(state)}))
+        show(json.dumps({"begun_ms": begun_ms, "age_ms": age_ms, **_state_json(state)}))
         return 0
-    print(f"transaction {text_of(gtid)}, begun {_time(begun_ms)}, {format_duration(age_ms)} ago")
-    print(f"outcome: {_outcome(state)}")
+    show(f"transaction {text_of(gtid)}, begun {_time(begun_ms)}, {format_duration(age_ms)} ago")
+    show(f"outcome: {_outcome(state)}")
     for branch in state.pending:
-        print(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True), sep="\n")
+        show(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True))
     for note in state.heuristics:
-        print(f"ended by hand: {_describe_heuristic(note)}")
+        show(f"ended by hand: {_describe_heuristic(note)}")
     if bqual is not None:
-        print(_advice(bqual, state))
+        show(_advice(bqual, state))
     return 0
 
 
@@ -265,17 +266,17 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
             "heuristics": [_heuristic_json(note) for note in notes],
             "oldest_s": round(oldest_ms / 1000, 1),
         }
-        print(json.dumps(answer))
+        show(json.dumps(answer))
     else:
         for age_ms, branch in pending:
-            print(
+            show(
                 f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}"
             )
         for note in notes:
-            print(f"{text_of(note.gtid)}  ended by hand: {_describe_heuristic(note)}")
+            show(f"{text_of(note.gtid)}  ended by hand: {_describe_heuristic(note)}")
         if not pending and not notes:
-            print("the log has no unfinished branches")
-        print(
+            show("the log has no unfinished branches")
+        show(
             "Prepared branches of undecided transactions are known only to their databases: see pg_prepared_xacts or "
             "XA RECOVER, then `coordlib tx show NAME`"
         )
@@ -325,7 +326,7 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State) -> i
         raise ConditionFailed(
             f"transaction {name} was decided in the meantime: {TxStatus(status).name.lower()}. Nothing was changed"
         )
-    print(f"transaction {name} is aborted ({reason}){alive}; recovery rolls back its prepared branches")
+    show(f"transaction {name} is aborted ({reason}){alive}; recovery rolls back its prepared branches")
     return 0
 
 
@@ -336,7 +337,7 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
     if bqual is not None and not branches:
         branches = [_Branch(state.gtid, bqual)]
     if not branches:
-        print(f"nothing to do: transaction {name} is {_outcome(state)}, and has no unfinished branches")
+        show(f"nothing to do: transaction {name} is {_outcome(state)}, and has no unfinished branches")
         return 0
     status = TxStatus.ABORTED if bqual is not None and _is_unlisted(bqual, state) else state.status
     contradicts = {TxStatus.COMMITTED: False, TxStatus.ABORTED: True}.get(status) is arguments.is_commit
@@ -354,13 +355,12 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
         client.command(
             Transactions.heuristic.encode(state.gtid, branch.bqual, outcome.value, client.who), to=ALL_HIGHEST
         )
-        print(
+        show(
             f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there (if the "
             "outcome is unknown, recovery does it):",
             *client.statements(branch, is_commit=arguments.is_commit),
-            sep="\n",
         )
-    print(f"after the repair, run: coordlib tx forget {name}")
+    show(f"after the repair, run: coordlib tx forget {name}")
     return 0
 
 
@@ -377,7 +377,7 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
         raise KeyMissing(f"transaction {text_of(gtid)} has no branch that was ended by hand{advice}")
     for note in notes:
         client.command(Transactions.heuristic.encode(gtid, note.bqual, "", client.who), to=ALL_HIGHEST)
-        print(f"forgotten: {_describe_heuristic(note)}")
+        show(f"forgotten: {_describe_heuristic(note)}")
     return 0
 
 
@@ -392,9 +392,9 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
     horizon_ms, is_raised = map(max, zip(*replies, strict=True))
     horizon = _time(horizon_ms)
     if not is_raised:
-        print(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")
+        show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")
         return 0
-    print(
+    show(
         f"transactions from before {horizon} that are not in this log now have an unknown outcome, and recovery leaves their "
         "prepared branches alone. Applications may run now. Compare the databases for each such branch, then use "
         "`coordlib tx show` and `coordlib tx resolve`"

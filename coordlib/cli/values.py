@@ -10,14 +10,10 @@ from itertools import islice
 from typing import Any
 
 from coordlib.cli.client import Client, format_table
+from coordlib.cli.output import show, show_error
 from coordlib.errors import UsageError
 
-__all__ = ["named_rows", "parse_json", "print_rows", "printable", "read_argument", "to_json"]
-
-
-def printable(text: str) -> str:
-    """Escape control characters. Names come from applications, and must not steer the terminal."""
-    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
+__all__ = ["named_rows", "parse_json", "print_rows", "read_argument", "to_json"]
 
 
 def read_argument(text: str) -> str:
@@ -33,7 +29,12 @@ def parse_json(text: str, advice: str) -> Any:
 
 def to_json(value: Any) -> str:
     """Bytes become hexadecimal digits. Dates and other values without a form in JSON become texts."""
-    return json.dumps(_plain(value), ensure_ascii=False)
+    text = json.dumps(_plain(value), ensure_ascii=False)
+    if text.isprintable():
+        return text
+    return "".join(
+        character if character.isprintable() else json.dumps(character)[1:-1] for character in text
+    )
 
 
 def _plain(value: Any) -> Any:
@@ -61,15 +62,15 @@ def print_rows(arguments: argparse.Namespace, rows: Iterable[dict[str, Any]], em
     found = list(islice(rows, arguments.count + 1))
     shown = found[: arguments.count]
     if arguments.json:
-        print(to_json(shown))
+        show(to_json(shown))
     elif shown:
         cells = [[_cell(column, value) for column, value in row.items()] for row in shown]
-        print("\n".join(format_table([list(shown[0]), *cells])))
+        show(*format_table([list(shown[0]), *cells]))
     else:
-        print(empty)
+        show(empty)
     if len(found) > len(shown):
-        print("... and more (-n)", file=sys.stderr)
+        show_error("... and more (-n)")
 
 
 def _cell(column: str, value: Any) -> str:
-    return printable(value if isinstance(value, str) and column != "value" else to_json(value))
+    return value if isinstance(value, str) and column != "value" else to_json(value)

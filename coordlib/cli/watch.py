@@ -12,7 +12,6 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from coordlib.cli.values import printable
 from coordlib.config import ClientSettings
 from coordlib.monitoring.health import format_rate
 from coordlib.monitoring.observer import MonitoringClient
@@ -57,7 +56,7 @@ def draw(overview: Overview, console: Console) -> Group:
             overview.headline,
         ),
         Text("   ".join([time.strftime("%X"), *totals]), "dim"),
-        *(Text(f"! {printable(text)}", colour) for text in overview.problems),
+        *(Text(f"! {text}", colour) for text in overview.problems),
     ]
     if members := overview.members:
         columns = ["Name", "Role", *(f">{fact}" for fact in members[0].facts), "Endpoint"]
@@ -79,7 +78,7 @@ def _panel(table: OverviewTable, row_count: int, styles: list[str] | None = None
         is_number = title.startswith(">")
         grid.add_column(title.lstrip(">"), justify="right" if is_number else "left", no_wrap=is_number)
     for row in table.rows[:row_count]:
-        grid.add_row(*(Text(printable(cell), no_wrap=True, overflow="ellipsis") for cell in row))
+        grid.add_row(*(Text(cell, no_wrap=True, overflow="ellipsis") for cell in row))
     is_cut = table.has_more or row_count < len(table.rows)
     title = f"{table.title} (first {row_count})" if is_cut else table.title
     border = _COLOURS["degraded"] if table.is_problem else "bright_black"

@@ -16,6 +16,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from coordlib.errors import ConfigError, CoordError
+from coordlib.escaping import printable
 from coordlib.monitoring.base import error_code, operation_name
 from coordlib.monitoring.health import Status
 from coordlib.ops.request import OpGen
@@ -129,7 +130,7 @@ class Metrics(Collector):
             labels=["kind", "name", "error"],
         )
         for labels in status.get("stuck_consumers", ()):
-            stuck.add_metric(labels, 1)
+            stuck.add_metric(list(map(printable, labels)), 1)
         yield stuck
         if self._directory is None:
             yield from self._durations.collect()

@@ -14,6 +14,7 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from coordlib.errors import CoordError
+from coordlib.escaping import printable
 from coordlib.machine.commands import UINT_MAX
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
@@ -84,7 +85,7 @@ class Overview:
 
 def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
     """
-    Ask the members. Without a leader, the tables show the state of one member.
+    Ask the members. Without a leader, the tables show the state of one member. All texts are escaped for display.
 
     Args:
         prefix: List only locks, maps and the like whose names begin with it.
@@ -102,7 +103,8 @@ def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
             except CoordError as error:
                 failures[index].append(f"the replicated state cannot be read now: {error.message}")
     tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_joined(found)]
-    problems = [*problems_of(surveys), *by_shard(failures)]
+    tables = [table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty]
+    problems = [printable(text) for text in (*problems_of(surveys), *by_shard(failures))]
     has_leaders = all(survey.leader for survey in surveys)
     endpoints = {name: where for survey in reversed(surveys) for name, where in survey.endpoints.items()}
     return Overview(
@@ -114,7 +116,7 @@ def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
         rates=surveys[0].rates,
         totals=_totals(surveys),
         members=[_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())],
-        tables=[table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty],
+        tables=[replace(table, rows=[tuple(map(printable, row)) for row in table.rows]) for table in tables],
     )
 
 
@@ -149,7 +151,7 @@ def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOvervi
     role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the least usual one
     if roles.count(role) < len(roles):
         role = f"{role}, {roles.count(role)} of {len(roles)}"
-    return MemberOverview(name, role, endpoint, facts, disk_used)
+    return MemberOverview(name, role, printable(endpoint), facts, disk_used)
 
 
 def _etcd(survey: Survey) -> OverviewTable:

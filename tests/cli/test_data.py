@@ -53,7 +53,7 @@ def test_stream_appends_reads_and_follows(
         lines.append(line)
         interrupt()
 
-    monkeypatch.setattr("coordlib.cli.stream.print", print_once, raising=False)
+    monkeypatch.setattr("coordlib.cli.stream.show", print_once)
     cli("stream follow --after 1 --category order", 130)
     assert json.loads(lines[0]) == {"stream": "order-1", **events[0]}
 
@@ -70,3 +70,20 @@ def test_watch_fits_the_screen_and_takes_names_as_text(
     for words in ("solo leads term 1", r"[/red]\x1b[2J", "order-1"):
         assert words in out
     assert len(out.splitlines()) <= 24
+
+
+def test_text_from_applications_neither_controls_the_terminal_nor_forges_a_line(
+    cluster: Cluster, cli: CommandLine
+) -> None:
+    hostile = "a\x1b[2J\x9b\u202e\r\nforged"
+    cluster.map(hostile)["key"] = 1
+    cluster.map("m")[hostile] = hostile
+    cluster.stream(hostile).append((hostile, {}))
+    with cluster.lock(hostile):
+        for command in ("locks", "map ls", "map ls m", "stream ls"):
+            lines = cli(command).split("\n")
+            assert all(line.isprintable() for line in lines)
+            assert r"a\x1b[2J\x9b\u202e\r\nforged" in lines[1]
+    out = cli("map ls m --json")
+    assert out.isprintable()
+    assert json.loads(out) == [{"key": hostile, "value": hostile}]

@@ -129,10 +129,10 @@ def test_a_follower_names_the_leader() -> None:
     numbers = {"is_formed": True, "commit_index": 9, "applied_index": 9, "sessions": 3, "clients": 0}
     members = {name: {"endpoint": f"tcp://{name}:7400"} for name in "abc"}
     follower = {**numbers, "role": "follower", "members": members}
-    text = render(Survey("shop", {"b": {**follower, "term": 4, "leader": "a"}}))
+    text = "\n".join(render(Survey("shop", {"b": {**follower, "term": 4, "leader": "a"}})))
     assert text.startswith("cluster 'shop': a leads term 4\n")
     statuses = {"b": {**follower, "term": 4, "leader": "a"}, "c": {**follower, "term": 5, "leader": ""}}
-    assert "NO LEADER" in render(Survey("shop", statuses))
+    assert "NO LEADER" in "\n".join(render(Survey("shop", statuses)))
 
 
 def test_each_problem_is_shown_once() -> None:
@@ -144,7 +144,7 @@ def test_each_problem_is_shown_once() -> None:
         "wire_problems": {"b": "cannot talk to b", "b2": "cannot talk to b"},
         "wire": {"auth-failed": 1200, "refused-wrong-key": 3, "frames_sent": 9, "quarantined": 0},
     }
-    text = render(Survey("shop", {"a": status}, ["cannot talk to c"]))
+    text = "\n".join(render(Survey("shop", {"a": status}, ["cannot talk to c"])))
     assert "not formed yet" in text
     for words in ("1,200 messages that failed authentication", "3 connections refused", "another's", "to c"):
         assert words in text

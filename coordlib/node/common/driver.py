@@ -21,6 +21,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from coordlib import fork
 from coordlib.config import ClientSettings, MemberSettings
 from coordlib.errors import ClusterClosed, CoordError, FatalError, InvariantViolation, StartError
+from coordlib.escaping import escape_record
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.node.common.connection import PeerListener
@@ -69,6 +70,7 @@ def _handle(record: logging.LogRecord) -> None:
 
 
 log.handle = _handle  # type: ignore[method-assign]
+log.addFilter(escape_record)
 
 
 class _NodeThread(threading.Thread):
@@ -479,7 +481,7 @@ class BaseDriver(Generic[K]):
             self._quorum_warning_ms = now + NO_QUORUM_MS
         elif now >= self._quorum_warning_ms:
             self._quorum_warning_ms = now + WARN_EVERY_MS
-            why = "\n  - ".join(self._why_no_quorum())
+            why = "; ".join(self._why_no_quorum())
             self._log([LogEvent(logging.WARNING, "node.no-quorum", f"calls wait or fail: {why}", {})])
 
     def _was_late(self, late_ms: int, now: int) -> None:

@@ -361,8 +361,8 @@ class _Process:
             while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` waits
                 self._unread += data
         *lines, self._unread = self._unread.split(b"\n")
-        if lines:
-            text = b"\n".join(lines).decode(errors="replace")
+        for line in lines:
+            text = line.decode(errors="replace")
             log.warning(
                 "%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"}
             )

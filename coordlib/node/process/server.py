@@ -38,6 +38,7 @@ READ_DIRECTORY_MS: Final = 1000
 """While no file is added to the directory or removed from it, a member that is in use reads it only at this interval."""
 
 LOG_TEXT_MAX: Final = 16_000  # characters
+LOG_FIELD_MAX: Final = 1000  # characters, so that all fields of a record fit into its message
 
 DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
 
@@ -164,7 +165,9 @@ class _LogForwarder(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         text = self.format(record)[:LOG_TEXT_MAX].encode(errors="replace").decode()
         fields = {
-            name: value if isinstance(value, int) else str(value).encode(errors="replace").decode()
+            name: value
+            if isinstance(value, int)
+            else str(value)[:LOG_FIELD_MAX].encode(errors="replace").decode()
             for name, value in vars(record).items()
             if name not in self._standard
         }

@@ -1,0 +1,19 @@
+"""The output of all commands. Much of it is text from applications, so everything is escaped here."""
+
+from __future__ import annotations
+
+import sys
+
+from coordlib.escaping import printable, printable_lines
+
+__all__ = ["show", "show_error"]
+
+
+def show(*lines: object, flush: bool = False) -> None:
+    """Print each argument as exactly one line of standard output."""
+    print(*(printable(str(line)) for line in lines), sep="\n", flush=flush)
+
+
+def show_error(message: str) -> None:
+    """Print a message, which may have several lines, to standard error."""
+    print(printable_lines(message), file=sys.stderr)

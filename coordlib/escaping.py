@@ -1,0 +1,43 @@
+"""
+Escaping of text that is shown to people.
+
+Names, owners, reasons and exception messages come from applications, which often take them from their own users. Such text
+must neither control a terminal nor forge a line. Log records, commands, metrics and the status page all escape it with this
+module. Backslashes are left alone, so escaping twice is harmless.
+"""
+
+from __future__ import annotations
+
+import logging
+
+__all__ = ["escape_record", "printable", "printable_lines"]
+
+
+def printable(text: str) -> str:
+    """Return the text as one line, with line breaks and other invisible characters escaped as in a Python literal."""
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
+
+
+def printable_lines(text: str) -> str:
+    """Escape a text that has line breaks of its own. Later lines are indented, so that none can pass for a new message."""
+    first, *others = map(printable, text.split("\n"))
+    return "\n".join(
+        [first, *(line if not line or line.startswith("  ") else f"  {line}" for line in others)]
+    )
+
+
+def escape_record(record: logging.LogRecord) -> bool:
+    """Escape the message and the traceback of a record, as a log filter. Other attributes are data, and stay as they are."""
+    try:
+        message = record.getMessage()
+    except Exception:
+        return True  # the `__str__` of an argument has failed, which each handler reports in its own way
+    if not message.isprintable():
+        record.msg, record.args = printable(message), ()
+    if record.exc_info and not record.exc_text:
+        record.exc_text = logging.Formatter().formatException(record.exc_info)  # formatters reuse this text
+    if record.exc_text:
+        record.exc_text = printable_lines(record.exc_text)
+    return True
