@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import socket
 import stat
+import struct
 from collections.abc import Callable, Collection
 from typing import Final
 
@@ -24,6 +25,8 @@ __all__ = ["RawConnection", "close_inherited", "identify"]
 # An idle connection receives heartbeats and acknowledgements. An unfinished message that grows more slowly
 # than this is harmless.
 _IDLE_BYTES_PER_SECOND: Final = 256
+
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 class RawConnection:
@@ -106,6 +109,8 @@ class RawConnection:
         if twin is None:
             return False
         try:
+            # Close with a reset. Otherwise a peer that has filled our window would wait, and the system would keep the socket.
+            twin.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             twin.shutdown(socket.SHUT_RDWR)
         except OSError:
             return False  # the peer has closed it
