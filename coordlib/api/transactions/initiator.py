@@ -28,6 +28,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
+from coordlib.txn.frameworks import frameworks
 from coordlib.txn.gtid import text_of
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.transaction import State, TransactionRecord
@@ -130,6 +131,9 @@ class TransactionInitiator:
 
     def flush_gen(self) -> OpGen[None]:
         ensure_running(self._node)  # the cluster object may have been closed during the block
+        for framework in frameworks:
+            if why := framework.explain_rollback():
+                raise self.record.abort_later("vote-no", why)
         return self.scope.before_commit_gen()
 
     def finish_gen(self) -> OpGen[None]:

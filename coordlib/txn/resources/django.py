@@ -60,6 +60,11 @@ _TENANT: Final = (
 )
 _SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
 
+_DECORATOR_ORDER: Final = (
+    "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an exception "
+    "ends the transaction before it becomes a response"
+)
+
 _attached: Final[list[Django]] = []
 _last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
 """By alias. A coroutine finds the connections here on which its calls of `sync_to_async` run."""
@@ -146,6 +151,13 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
     def explain_early_release(self) -> str:
         """See `Framework`."""
         return explain_early_release([self.alias])
+
+    def explain_rollback(self) -> str:
+        """See `Framework`. Django REST framework marks the request without a lookup, and thus without creating a branch."""
+        connection = Connection.of_thread(self.alias)
+        if connection.is_in_view and connection.owner is None and connection.needs_rollback:
+            return f"the request was marked for rollback in {self.alias!r}. {_DECORATOR_ORDER}"
+        return ""
 
     def release_thread(self) -> None:
         """See `Framework`."""
@@ -349,7 +361,9 @@ class DjangoBranch(OrmBranch[Django]):
     def _check(self) -> None:
         if self._connection.needs_rollback or self._connection.depth != 1:
             cause = self._connection.rollback_cause
-            why = cause or "set_rollback(True) or close() was called, or an atomic() block has not ended"
+            why = cause or (
+                f"set_rollback(True) or close() was called, or an atomic() block has not ended. {_DECORATOR_ORDER}"
+            )
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
 
     def _integrity_error(self, cause: BaseException) -> Exception:

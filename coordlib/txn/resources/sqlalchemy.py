@@ -20,6 +20,7 @@ from contextvars import copy_context
 from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
+from weakref import WeakSet
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.ops.parallel import Stages
@@ -75,8 +76,10 @@ class _EngineResource(ResourceBase):
         self._connect_timeout = connect_timeout
         self._adapter = self._make_adapter(options)
         self._find_transaction: Callable[[], CurrentTransaction | None] = lambda: None
+        self._begun_inside: WeakSet[Connection] = WeakSet()
         connect = partial(connect_within, connect_timeout, engine.dialect.driver)
         internals.wrap_connecting(engine, connect, self._create_in_time, self._watching)
+        event.listen(engine, "begin", self._on_begin)
         event.listen(engine, "commit", self._on_commit)
         event.listen(engine, "rollback", self._on_rollback)
 
@@ -150,15 +153,26 @@ class _EngineResource(ResourceBase):
             message = f"connecting to {self.name!r} timed out (connect_timeout={self._connect_timeout})"
             raise self._engine.dialect.loaded_dbapi.OperationalError(message) from error
 
+    def _is_in_transaction(self) -> bool:
+        transaction = self._find_transaction()
+        return transaction is not None and transaction.is_open
+
+    def _on_begin(self, connection: Connection) -> None:
+        # A dependency of FastAPI commits its session after the response has started, when the transaction is over.
+        if self._is_in_transaction():
+            self._begun_inside.add(connection)
+        else:
+            self._begun_inside.discard(connection)
+
     def _on_commit(self, connection: Connection) -> None:
         try:
             if (branch := connection.get_execution_options().get(_BRANCH)) is not None:
                 branch.handle_commit()
-            elif (transaction := self._find_transaction()) is not None and transaction.is_open:
+            elif connection in self._begun_inside or self._is_in_transaction():
                 warnings.warn(
                     f"a session or connection commits on the engine of {self.name!r} without having been enlisted, so the "
-                    "current transaction cannot roll its work back. Call tx.enlist(resource, using=session) first, or use "
-                    "a transaction with propagation='requires_new' for work that is meant to be independent",
+                    "transaction in which it was used cannot roll its work back. Call tx.enlist(resource, using=session) "
+                    "first, or use a transaction with propagation='requires_new' for work that is meant to be independent",
                     RuntimeWarning,
                     stacklevel=1,
                 )

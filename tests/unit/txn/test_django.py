@@ -337,6 +337,24 @@ def test_a_transaction_takes_over_from_atomic_requests(
     assert (rows(), heard, connection.get_autocommit()) == (["committed"], ["transaction"], True)
 
 
+def test_a_request_that_is_marked_for_rollback_without_a_lookup_aborts_its_transaction(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """This is how Django REST framework handles a ValidationError."""
+
+    @cluster.transactional
+    def view() -> None:
+        cluster.map("m")["k"] = 1
+        for each in connections.all(initialized_only=True):
+            if each.in_atomic_block:
+                each.set_rollback(True)
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(TransactionAborted, match="marked for rollback"):
+        serve(view)
+    assert "k" not in cluster.map("m")
+
+
 def _write_unseen() -> None:
     connection.connection.execute("INSERT INTO django_row VALUES ('unseen')")
 

@@ -363,6 +363,20 @@ def test_a_commit_that_escapes_the_transaction_gives_a_warning(
     assert db.rows() == ["escaped", "hook", "independent"]
 
 
+def test_a_session_that_writes_inside_a_transaction_and_commits_after_it_gets_the_warning(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """A dependency of FastAPI commits this late."""
+    with Session(register().engine) as session:
+        with cluster.transaction():
+            session.add(Order(name="escaped"))
+            session.flush()
+        with pytest.warns(RuntimeWarning, match="without having been enlisted"):
+            session.commit()
+        session.add(Order(name="unrelated"))
+        session.commit()
+
+
 @pytest.mark.parametrize("db", ["postgres"], indirect=True)
 @pytest.mark.parametrize("when", ["checkout", "begin"])
 def test_the_state_that_listeners_give_a_connection_applies(
