@@ -721,7 +721,7 @@ class Cluster(ClusterBase):
 
         The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map with
         the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps old revisions
-        readable for longer, but each member needs up to five times its size in memory. See also `Map.keep_history`.
+        readable for longer, but each member needs about four times its size in memory. See also `Map.keep_history`.
 
         Args:
             size_bytes: From 4 MiB to 1 GiB. A change counts as its key, the value that it replaced, and 280 bytes.

@@ -296,6 +296,7 @@ def test_an_entry_too_large_is_refused_before_it_is_decoded() -> None:
     "operation",
     [
         Locks.acquire.encode(b""),
+        Maps.limit_history.encode(0),
         Maps.clear.encode(b""),
         Sessions.open.encode(NONCE, 1, "x"),
         IdWindows.lease.encode(b"n", (0, 12, 10, 1, 0, 1), 1000),
