@@ -14,6 +14,7 @@ A signal handler may use or close the cluster while the interrupted code is star
 from __future__ import annotations
 
 import atexit
+import logging
 import sys
 import threading
 from collections.abc import Callable, Collection
@@ -36,6 +37,8 @@ from coordlib.ops.request import run
 
 __all__ = ["Runtime", "RuntimeState"]
 
+log = logging.getLogger("coordlib")
+
 CLOSE_TIMEOUT_SECONDS: Final = 5.0
 NO_LIMIT_SECONDS: Final = 365 * 86400.0
 
@@ -47,6 +50,37 @@ DRAIN_SHARE: Final = 0.8
 
 COMPONENT_TIMEOUT_SECONDS: Final = 1.0
 """How long each component may take to close. Anything that it still holds afterwards expires in the cluster."""
+
+OPEN_WARNING_COUNT: Final = 16
+"""The number of running cluster objects in one process that suggests a leak. Each has about a dozen descriptors."""
+
+
+class _OpenRuntimes:
+    """The cluster objects that run in this process. Their threads keep them alive, so no finalizer can report a leak."""
+
+    def __init__(self) -> None:
+        self._runtimes: set[Runtime] = set()
+        self._warning_count = OPEN_WARNING_COUNT
+
+    def add(self, runtime: Runtime) -> None:
+        """Count a runtime. Warn if there are suspiciously many, and again whenever their number has doubled."""
+        self._runtimes.add(runtime)
+        if (count := len(self._runtimes)) >= self._warning_count:
+            self._warning_count = 2 * count
+            log.warning(
+                "%d cluster objects are open in this process. Each keeps its threads, its file descriptors and a session "
+                "until close() is called, even if nothing refers to it. Create one cluster object and share it, or close "
+                "each one after use. The latest was started here:",
+                count,
+                stack_info=True,
+                extra={"event": "cluster.unclosed"},
+            )
+
+    def discard(self, runtime: Runtime) -> None:
+        self._runtimes.discard(runtime)
+
+
+_open_runtimes: Final = fork.PerProcess(_OpenRuntimes)
 
 
 class RuntimeState(Enum):
@@ -166,6 +200,8 @@ class Runtime:
         if self._exit_handler is not None and self._cancel_exit_handler is None:
             self._cancel_exit_handler = _call_at_exit(self._exit_handler)
         driver.begin()
+        if self._exit_handler is not None:  # further shards do not count
+            _open_runtimes.get().add(self)
         self._shards.launch_others()  # even if they are never used here: other hosts need them for a quorum
         self.registrar.attach(driver)
         self.background.resume(in_loop=False)
@@ -178,6 +214,7 @@ class Runtime:
                 self.registrar.detach()
                 self._shards.abort_others()
                 self.driver = None
+                _open_runtimes.get().discard(self)
 
     # -- closing
 
@@ -201,6 +238,7 @@ class Runtime:
         self._shards.close_others()
         if self._cancel_exit_handler is not None:
             self._cancel_exit_handler()
+        _open_runtimes.get().discard(self)
         self.state = RuntimeState.CLOSED
 
     def drain(self, timeout_seconds: float) -> None:
