@@ -16,6 +16,7 @@ from hashlib import sha256
 from typing import TypeVar, cast
 
 from coordlib.errors import ConfigError
+from coordlib.ownership import private_directory
 from coordlib.sharding import directory_of, endpoint_of, group_of
 
 __all__ = [
@@ -57,6 +58,17 @@ def check_endpoint(value: object, setting: str) -> str:
     if match is None or (match.group(3) and int(match.group(3)) > 65535):
         raise ConfigError(f"{setting} must look like tcp://10.0.0.1:7400; got {value!r}")
     return str(value)
+
+
+def host_of(endpoint: str) -> str:
+    """Return the host name or IP address in a TCP endpoint, or "" for any other endpoint."""
+    scheme, _, address = endpoint.partition("://")
+    return address.rpartition(":")[0].strip("[]") if scheme == "tcp" else ""
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is "localhost" or a loopback address. Other names are not looked up."""
+    return re.fullmatch(r"localhost|::1|127(\.\d+){3}", host) is not None
 
 
 def check_secrets(value: object) -> tuple[str, ...]:
@@ -321,6 +333,7 @@ class MemberSettings:
     group: int = 0  # number of the Raft group, on the wire and on the disk: see `sharding.group_of`
     log: str = field(default="", repr=False)  # see `EtcdAddress`; "": the members keep the log
     is_restart: bool = False  # it has run before, so it must find its cluster and may not form another
+    runtime_dir: str = ""  # see `with_directory`
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
@@ -391,12 +404,18 @@ class MemberSettings:
 
         With the log in etcd it is a private temporary directory, whose name says which member it is for.
         """
-        if not self.log:
-            return self.data_dir
+        return (self.runtime_dir or self._find_runtime_dir(create=False)) if self.log else self.data_dir
+
+    def with_directory(self) -> MemberSettings:
+        """Return the settings for one start. With the log in etcd, create `directory` and fix its name."""
+        return replace(self, runtime_dir=self._find_runtime_dir(create=True)) if self.log else self
+
+    def _find_runtime_dir(self, *, create: bool) -> str:
         address = EtcdAddress.parse(self.log, self.cluster)
         member = repr((sorted(address.servers), address.prefix, self.node or self.bind)).encode()
         name = f"coordlib-{os.geteuid()}-{sha256(member).hexdigest()[:16]}"
-        return os.path.join(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"), name)
+        stem = os.path.join(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"), name)
+        return private_directory(stem, create=create)
 
     @property
     def local_socket(self) -> str | None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from coordlib import ownership
 from coordlib.config import ClientSettings, Timing, check_secrets
 from coordlib.errors import ConfigError
 from coordlib.wire.keys import generate_secret
@@ -244,12 +245,17 @@ def _local_cluster(directory: str) -> dict[str, Any]:
 
     secret_file = f"{directory}/secret"
     try:
-        os.makedirs(directory, 0o700, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as draft, suppress(FileExistsError):
-            draft.write(generate_secret(os.urandom).encode())
-            os.link(draft.name, secret_file)  # atomic, so all processes read the same
+        if not os.path.exists(secret_file):
+            ownership.check_directory(directory)
+            os.makedirs(directory, 0o700, exist_ok=True)
+            with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as draft, suppress(FileExistsError):
+                draft.write(generate_secret(os.urandom).encode())
+                os.link(draft.name, secret_file)  # atomic, so all processes read the same
+        if not ownership.is_root():  # root may visit the cluster of any user
+            ownership.check_not_planted(secret_file)
     except OSError as exc:
-        raise ConfigError(f"cannot write to local_dir {directory}: {exc.strerror or exc}") from exc
+        advice = ownership.chown_advice(exc, directory)
+        raise ConfigError(f"cannot write to local_dir {directory}: {exc.strerror or exc}{advice}") from exc
     return {
         "cluster": "local",
         "node": "local",
@@ -321,7 +327,8 @@ def _read_secrets(path: str) -> list[str]:
         with open(path, encoding="utf-8") as file:
             return [line.strip() for line in file if line.strip() and not line.startswith("#")]
     except (OSError, UnicodeDecodeError) as exc:
-        raise ConfigError(f"cannot read secret_file {path}: {exc}") from exc
+        advice = ownership.chown_advice(exc, path) if isinstance(exc, OSError) else ""
+        raise ConfigError(f"cannot read secret_file {path}: {exc}{advice}") from exc
 
 
 def _did_you_mean(unknown: str, known: Iterable[str], form: Callable[[str], str]) -> str:

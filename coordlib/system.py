@@ -26,13 +26,15 @@ from coordlib.errors import ConfigError
 
 try:
     import fcntl
+    import pwd
     import resource
 except ImportError:  # Windows
-    fcntl = resource = None  # type: ignore[assignment]
+    fcntl = pwd = resource = None  # type: ignore[assignment]
 
 __all__ = [
     "CAN_SHARE_PORTS",
     "CLOCK",
+    "HAS_USER_IDS",
     "POLLIN",
     "POLLOUT",
     "ProcessWatcher",
@@ -41,13 +43,16 @@ __all__ = [
     "allocate",
     "boot_id",
     "check_member_is_supported",
+    "describe_user",
     "duplicate_socket",
     "dying_with_this_process",
     "file_system_of",
+    "identify_network",
     "identify_process",
     "identify_socket",
     "is_gone",
     "is_only_user",
+    "is_own_host",
     "monotonic_ms",
     "nanosecond_clock",
     "open_descriptors",
@@ -82,6 +87,16 @@ def check_member_is_supported() -> None:
             "a member needs Linux or macOS. On this system, use coordlib.local() for development and tests, or "
             "coordlib.connect() to reach members that run elsewhere"
         )
+
+
+HAS_USER_IDS: Final = hasattr(os, "geteuid")
+
+
+def describe_user(uid: int) -> str:
+    """Return the name of a user, or the id if the user has no name, as is common in containers."""
+    with suppress(KeyError):
+        return pwd.getpwuid(uid).pw_name
+    return str(uid)
 
 
 def user_name() -> str:
@@ -327,6 +342,24 @@ def short_socket_path(path: str, cleanup: ExitStack) -> str:
     cleanup.push(suppress(FileNotFoundError))  # the system cleans /tmp
     cleanup.callback(os.unlink, link)
     return f"{link}/{name}"
+
+
+def identify_network() -> str:
+    """Return a text that tells the network of this process from those of other containers, or "" if there are none."""
+    with suppress(OSError):
+        return os.readlink("/proc/self/ns/net")
+    return ""
+
+
+def is_own_host(host: str) -> bool:
+    """Return whether one of the addresses of a host belongs to the network of this process. Waits for the name server."""
+    with suppress(OSError):
+        # As bytes, because for a str Python would import a codec in this thread.
+        for family, kind, _, _, address in socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                return True
+    return False
 
 
 def duplicate_socket(descriptor: int) -> socket.socket:

@@ -21,18 +21,19 @@ MODULES = {
 }
 
 # Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"backoff", "errors", "escaping", "quotas", "cbor", "sharding", "fork", "system"}
+BASE = {"backoff", "errors", "escaping", "quotas", "cbor", "sharding", "fork", "system", "ownership"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
     "fork": {"errors"},
     "system": {"errors", "fork"},
+    "ownership": {"system"},
     "backoff": set(),
     "escaping": set(),
     "cbor": {"errors"},
     "sharding": {"errors"},
     "quotas": {"errors"},
-    "config": {"errors", "sharding"},
-    "settings": {"errors", "config", "wire"},
+    "config": {"errors", "sharding", "ownership"},
+    "settings": {"errors", "config", "wire", "ownership"},
     "ids": {"errors", "fork", "system"},
     "raft": BASE,
     "machine": BASE,

@@ -82,10 +82,12 @@ def run(arguments: argparse.Namespace) -> int:
 @contextmanager
 def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
     """Run the member in this process. One that applications have started makes room for it."""
-    directory, version = MemberDirectory(settings), MemberVersion.of(settings, monotonic_ms(), is_pinned=True)
+    settings = settings.with_directory()
+    directory = MemberDirectory(settings)
     with ExitStack() as stack:
         try:
             directory.make()
+            version = directory.version_for(monotonic_ms(), is_pinned=True)
             attachment, _ = directory.attach(version)
             stack.callback(attachment.release)
             deadline = time.monotonic() + 2 * STOP_SECONDS

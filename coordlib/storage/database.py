@@ -25,6 +25,7 @@ from zlib import crc32
 
 from coordlib import fork, system
 from coordlib.errors import StorageCorrupt, StorageFailed
+from coordlib.ownership import chown_advice
 from coordlib.storage.files import File, PosixFileSystem
 
 __all__ = ["Database"]
@@ -83,7 +84,8 @@ class Database:
                     raise self._damaged(str(error)) from error
                 raise StorageFailed(f"{self._path} cannot be used: {error}") from error
             except OSError as error:
-                raise StorageFailed(f"{self._path} cannot be used: {error}") from error
+                advice = chown_advice(error, os.path.dirname(self._path))
+                raise StorageFailed(f"{self._path} cannot be used: {error}{advice}") from error
             fork.keep(self)  # a forked child that closed the connection would delete the WAL
             self._files = files.pop_all()
         return items

@@ -395,11 +395,12 @@ def _member_node(
     last: list[Supervisor] = []  # that of the last driver, which may be the parent's
 
     def make_driver(is_inherited: bool) -> NodeDriver:
+        current = settings.with_directory()
         supervisor = make_supervisor(
-            has_run=any(earlier.has_run for earlier in last), is_inherited=is_inherited
+            current, has_run=any(earlier.has_run for earlier in last), is_inherited=is_inherited
         )
         last[:] = [supervisor]
-        client = settings.for_client(f"{settings.node or 'client'}.{os.getpid()}")
+        client = current.for_client(f"{settings.node or 'client'}.{os.getpid()}")
         return ClientDriver(client, supervisor=supervisor, learnt=learnt)
 
     node = ClusterNode(
@@ -423,7 +424,7 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
         if settings.directory is None:
             from coordlib.node.process.memory_supervisor import MemoryDisk, MemorySupervisor
 
-            return partial(MemorySupervisor, settings, MemoryDisk(settings))
+            return partial(MemorySupervisor, disk=MemoryDisk(settings))
         from coordlib.node.process.host_supervisor import HostSupervisor
 
         make_server = None
@@ -433,7 +434,6 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
             make_server = partial(Server, make=driver_maker(settings))  # raises if an extra is missing
     return partial(
         HostSupervisor,
-        settings,
         made_ms=system.monotonic_ms(),
         make_server=make_server if in_thread else None,
     )

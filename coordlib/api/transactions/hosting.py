@@ -31,6 +31,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, cast
 
+from coordlib import ownership
 from coordlib.api.core.base import Node, ask_gen
 from coordlib.api.transactions.callee import ServiceCallee
 from coordlib.api.transactions.coordinator import Coordinator
@@ -397,5 +398,10 @@ def _open_journal(directory: str | None) -> MemoryJournal:
             "a service with a prepare() method needs a directory for its journal, and a client has no data_dir: pass "
             "directory=..."
         )
-    os.makedirs(directory, 0o700, exist_ok=True)
+    try:
+        ownership.check_directory(directory)
+        os.makedirs(directory, 0o700, exist_ok=True)
+    except PermissionError as error:
+        advice = ownership.chown_advice(error, directory)
+        raise ConfigError(f"{directory} cannot hold a service's journal: {error.strerror}{advice}") from error
     return SqliteJournal(os.path.join(directory, "participants.db"))

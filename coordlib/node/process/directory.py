@@ -6,6 +6,7 @@ That is its `data_dir`, or a private runtime directory if the log is in etcd::
     lock             locked by the process that runs the member, or that is about to start it
     socket           where the member listens for the clients of this host
     member.json      the `Run` of the present or last member
+    turns            locked for a moment by a process that reads or changes the attachments
     attached-<name>  one for each `MemberVersion`. Its handles hold shared locks on it, which end with their processes
 
 Invariant: a member runs only while its process holds the lock. Everything else decides only when it starts and stops.
@@ -18,7 +19,6 @@ import hashlib
 import json
 import os
 import shutil
-import stat
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
-from coordlib import fork, system
-from coordlib.config import MemberSettings
+from coordlib import fork, ownership, system
+from coordlib.config import MemberSettings, host_of
 from coordlib.errors import StartError
 from coordlib.sharding import directory_of, place_of
 from coordlib.storage.base import check_identity
@@ -38,9 +38,10 @@ from coordlib.storage.segments import LOCK_NAME
 from coordlib.storage.shards import check_shards
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["MemberDirectory", "MemberVersion", "Run", "wanted"]
+__all__ = ["MemberDirectory", "MemberVersion", "Run", "owner_problem", "wanted"]
 
 RUN_NAME: Final = "member.json"
+TURNS_NAME: Final = "turns"
 ATTACHED_PREFIX: Final = "attached-"
 TURN_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._taking_turns`
 
@@ -53,11 +54,12 @@ class MemberVersion:
     The code, settings and secrets with which a handle wants the member to run. Equal versions can share a member.
 
     Attributes:
-        digests: Of the code, and of each setting that concerns the member.
+        digests: Of the code, of the handle's network, and of each setting that concerns the member.
         key_ids: The public ids of the secrets.
         is_pinned: It is that of `coordlib serve`, which no handle replaces.
         made_ms: When the first of its handles was made, on the monotonic clock of this host.
         has_failed: A member could not start with it.
+        claim: How likely it is that the other members can reach a member in its network. See `MemberDirectory.version_for`.
     """
 
     digests: dict[str, str]
@@ -65,12 +67,14 @@ class MemberVersion:
     is_pinned: bool = False
     made_ms: int = field(default=0, compare=False)
     has_failed: bool = field(default=False, compare=False)
+    claim: int = field(default=0, compare=False)
 
     @classmethod
     def of(cls, settings: MemberSettings, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
         values = asdict(settings)
         values.update(values.pop("timing"), **values.pop("tuning"), code=_code_digest())
-        for name in ("secrets", "is_restart", "data_dir", *_CLIENT_TIMES):
+        values.update(network=system.identify_network())
+        for name in ("secrets", "is_restart", "data_dir", "runtime_dir", *_CLIENT_TIMES):
             del values[name]
         keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster)
         key_ids = [key_id.hex() for key_id in keys.epoch_ids]
@@ -81,6 +85,9 @@ class MemberVersion:
     def name(self) -> str:
         return _digest([self.digests, self.key_ids, self.is_pinned])
 
+    def shares_network(self, other: MemberVersion) -> bool:
+        return self.digests.get("network") == other.digests.get("network")
+
     def differences(self, other: MemberVersion) -> str:
         """The names of what differs, for people. "": nothing."""
         names = {name for name, _ in self.digests.items() ^ other.digests.items()}
@@ -89,12 +96,14 @@ class MemberVersion:
 
 def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
-    The version that the member should run: the newest one.
+    The version that the member should run: the newest one of those with the strongest claim.
 
     Not one that shares no secret with an older one. Its member would lock the older handles out, and its secret may be wrong.
     Nor one with which a member could not start, while there is another.
     """
-    usable = [version for version in attached if not version.has_failed] or attached
+    strongest = max((version.claim for version in attached), default=0)
+    entitled = [version for version in attached if version.claim == strongest]
+    usable = [version for version in entitled if not version.has_failed] or entitled
     ordered = sorted(usable, key=lambda version: (version.made_ms, version.name))
     fitting = [
         version
@@ -148,6 +157,7 @@ class MemberDirectory:
         assert settings.directory is not None
         self.path = settings.directory
         self._settings = settings
+        self._top = os.path.dirname(self.path) if place_of(settings.group)[1] > 1 else self.path
 
     def make(self) -> None:
         """
@@ -159,29 +169,39 @@ class MemberDirectory:
         settings, files = self._settings, PosixFileSystem()
         if settings.data_dir is None:
             os.makedirs(self.path, 0o700, exist_ok=True)
-            found = os.lstat(self.path)
-            if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+            if not ownership.is_private(self.path):
                 raise StartError(
                     f"{self.path} is no private directory of this user: remove it, or set TMPDIR"
                 )
             return
-        count = place_of(settings.group)[1]
-        top = os.path.dirname(self.path) if count > 1 else self.path
+        if problem := self.owner_problem():
+            raise StartError(problem)
+        count, top = place_of(settings.group)[1], self._top
         check_shards(top, count)
         for index in range(count):  # all of them: `mark_shard` writes into that of another shard
             files.make_directory(directory_of(top, index, count))
         if self.has_identity():
             check_identity(read_identity(files, self.path), self.path, settings.node, settings.cluster)
 
-    def other_owner(self) -> int | None:
-        """The id of the user whose member this is. None: it is this user's, or nobody's yet."""
-        try:
-            owner = os.stat(f"{self.path}/{IDENTITY_NAME}").st_uid
-        except PermissionError:
-            owner = os.stat(self.path).st_uid
-        except (FileNotFoundError, NotADirectoryError):
-            return None
-        return None if owner == os.geteuid() else owner
+    def owner_problem(self) -> str:
+        """Return why this user must not create files in the directory, or "" if it may."""
+        return "" if self._settings.data_dir is None else owner_problem(self._top)
+
+    def version_for(self, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
+        """
+        Return the version with which a handle of this process attaches. This may wait for the name server.
+
+        Containers can share the directory but not the network, and the other members reach only one of them. So a network
+        that has the member's address has a stronger claim than one that lacks it. If that does not decide, as behind NAT,
+        a network that finds another one in charge is a visitor: it runs the member only while no other network is attached.
+        """
+        version, attached = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned), self.attached()
+        if neighbours := [other for other in attached if other.shares_network(version)]:
+            return replace(version, claim=max(other.claim for other in neighbours))
+        host = host_of(self._settings.endpoint)
+        claim = 3 if not host or system.is_own_host(host) else 1
+        is_visitor = not is_pinned and any(other.claim >= claim for other in attached)
+        return replace(version, claim=claim - 1 if is_visitor else claim)
 
     def modified_ns(self) -> int:
         """Return the time at which a file was last added or removed, or 0 if the directory cannot be read."""
@@ -215,7 +235,7 @@ class MemberDirectory:
 
     def _open(self, name: str, flags: int = os.O_RDWR | os.O_CREAT) -> PosixLock:
         with fork.starting:  # or a child could inherit a descriptor that it does not know of
-            return PosixLock(os.open(f"{self.path}/{name}", flags, 0o600))
+            return PosixLock(os.open(f"{self.path}/{name}", flags | os.O_NOFOLLOW, 0o600))
 
     def remove_if_unused(self) -> None:
         """With the lock: remove a runtime directory to which nobody is attached."""
@@ -238,7 +258,8 @@ class MemberDirectory:
     def write_run(self, run: Run) -> bool:
         """Returns whether the disk has taken it. Never raises."""
         try:
-            with open(os.open(f"{self.path}/{RUN_NAME}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
+            with open(os.open(f"{self.path}/{RUN_NAME}", flags, 0o600), "wb") as file:
                 _overwrite(file.fileno(), asdict(run))
         except OSError:
             return False
@@ -306,11 +327,12 @@ class MemberDirectory:
     @contextlib.contextmanager
     def _taking_turns(self) -> Iterator[None]:
         """
-        Lock the directory itself. Looking at a lock means taking it for a moment, which must not look like a handle.
+        Exclude other processes, because testing a lock means taking it for a moment, which must not look like a handle.
 
         A process that is paused here delays the others only for a while.
         """
-        lock = self._open(".", os.O_RDONLY)
+        # Any user who can read a directory can lock it. A runtime directory is private, and is removed during a turn.
+        lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(TURNS_NAME)
         try:
             deadline = time.monotonic() + TURN_SECONDS_MAX
             while not system.try_lock(lock.fileno()) and time.monotonic() < deadline:
@@ -318,6 +340,40 @@ class MemberDirectory:
             yield
         finally:
             lock.release()
+
+
+def owner_problem(data_dir: str) -> str:
+    """Return why this user must not create files in a member's directory, with the remedy, or "" if it may."""
+    owners = _owners(data_dir)
+    for owner in owners - {os.geteuid()}:
+        return (
+            f"{data_dir} belongs to the user {system.describe_user(owner)}, so only that user can run or change its "
+            f"member. Run this as that user. If the service runs as {system.describe_user(os.geteuid())}, run "
+            f"{ownership.chown_command(data_dir, os.geteuid())}"
+        )
+    try:
+        if owners:
+            ownership.check_not_planted(data_dir)
+        else:
+            ownership.check_directory(data_dir)
+    except PermissionError as error:
+        return str(error.strerror)
+    return ""
+
+
+def _owners(data_dir: str) -> set[int]:
+    """Return the owners of a member and of its shards. A directory without an identity has none yet."""
+    shards = []
+    with contextlib.suppress(OSError):
+        shards = [f"{data_dir}/{name}" for name in os.listdir(data_dir) if name.startswith("shard-")]
+    owners = set()
+    for directory in (data_dir, *shards):
+        with contextlib.suppress(OSError):
+            try:
+                owners.add(os.stat(f"{directory}/{IDENTITY_NAME}").st_uid)
+            except PermissionError:
+                owners.add(os.stat(directory).st_uid)
+    return owners
 
 
 def _overwrite(descriptor: int, values: dict[str, Any]) -> None:

@@ -115,12 +115,12 @@ class HostSupervisor(Supervisor):
         Raises:
             StartError: They do not.
         """
-        owner = self._directory.other_owner()
-        if owner is None:
+        problem = self._directory.owner_problem()
+        if not problem:
             return False
-        self.problem = f"{self._directory.path} belongs to the user with id {owner}, so only that user can run its member"
+        self.problem = problem
         if not (self._is_inherited or self.settled.is_set() or self._directory.read_run().is_running):
-            raise StartError(f"{self.problem}. Start the application as that user, or use coordlib.connect()")
+            raise StartError(problem)
         self.settled.set()
         return True
 
@@ -133,7 +133,7 @@ class HostSupervisor(Supervisor):
             self._directory.make()
         is_new = self._attachment is None
         if is_new:
-            self._version = MemberVersion.of(self._settings, self._made_ms)
+            self._version = self._directory.version_for(self._made_ms)
         self._attachment, is_first = self._directory.attach(self._version)
         self._is_first = is_first and not (self.has_run and (self._is_inherited or not is_new))
         if not self._is_first:
@@ -254,7 +254,9 @@ class HostSupervisor(Supervisor):
         if chosen != self._version:
             self._is_first = False
             if differences := chosen.differences(self._version):
-                if chosen.is_pinned:
+                if not chosen.shares_network(self._version):
+                    why = "another container with the same data_dir runs it. One-off containers should use connect()"
+                elif chosen.is_pinned:
                     why = "`coordlib serve` runs it: restart that"
                 elif chosen.made_ms > self._made_ms:
                     why = "newer processes have started it: restart this one"

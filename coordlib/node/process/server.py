@@ -120,7 +120,8 @@ class Server:
         if own is not None:
             self._version, self._needed_ms, self._in_use = own, now, (now, modified_ns)
         successor = wanted(attached) or self._version
-        if successor != self._version and (successor.is_pinned or successor.made_ms >= self._version.made_ms):
+        is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
+        if successor != self._version and (successor.is_pinned or is_preferred):
             return True
         is_late = monotonic_ms() - self._needed_ms >= self.linger_ms
         return own is None and (is_late or self._directory.was_closed(self._version))

@@ -23,7 +23,7 @@ from tests.clusters import SECRET, entries, member_of
 from tests.contract.cluster.test_shared import Shelf
 
 VALUE = "costs 100"
-WITHOUT_DATA = r"lock|member\.json|attached-.*|.*-commits|.*\.tmp"
+WITHOUT_DATA = r"lock|turns|member\.json|attached-.*|.*-commits|.*\.tmp"
 
 
 def member(directory: Path, transport: str = "memory") -> coordlib.Cluster:

@@ -323,7 +323,7 @@ def test_a_shard_is_not_restarted_without_its_directory(
         os.kill(int((lost / "lock").read_text().split()[1]), signal.SIGKILL)
         until(lambda: "shard-1-of-2 has lost its data" in caplog.text)
         cluster.close(timeout=1)
-    assert set(os.listdir(tmp_path / "a/shard-1-of-2")) == {"lock", "member.json"}  # no identity, and no log
+    assert set(os.listdir(tmp_path / "a/shard-1-of-2")) == {"lock", "member.json", "turns"}
 
 
 @pytest.mark.slow

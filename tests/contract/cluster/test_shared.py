@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import resource
@@ -12,7 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -435,6 +436,40 @@ def test_a_handle_of_another_user_makes_no_files(
         guest.start()
 
 
+@pytest.mark.parametrize(
+    ("with_address", "is_shell_first"),
+    [({"service"}, False), ({"service"}, True), (set(), False), ({"service", "shell"}, False)],
+    ids=["plain", "shell first", "behind NAT", "same host name"],
+)
+def test_a_one_off_container_runs_the_member_only_while_the_service_is_down(
+    environment: dict[str, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    with_address: set[str],
+    is_shell_first: bool,
+) -> None:
+    def start(container: str, network: str) -> coordlib.Cluster:
+        monkeypatch.setattr("coordlib.system.identify_network", lambda: network)
+        monkeypatch.setattr("coordlib.system.is_own_host", lambda _: container in with_address)
+        return stack.enter_context(coordlib.Cluster.from_env(environment))
+
+    def running() -> object:
+        return json.loads((tmp_path / "d" / "member.json").read_text())["version"]["digests"]["network"]
+
+    with ExitStack() as stack:
+        if not is_shell_first:
+            service = start("service", "first deployment")
+            before = running()
+        shell = start("shell", "one-off")
+        if not is_shell_first:
+            assert running() == before
+            service.close()
+        shell.map("m")["k"] = 1
+        stand_in = running()
+        start("service", "second deployment").map("m")["k"] = 2
+        assert running() != stand_in
+
+
 GEVENT = """
 from gevent import monkey
 monkey.patch_all()
@@ -734,3 +769,25 @@ def test_a_cluster_may_be_away_when_an_application_starts(
     finally:
         cluster.close()
     assert not cluster.is_ready()
+
+
+def test_cluster_objects_that_pile_up_are_reported_and_closed_ones_are_not(
+    environment: dict[str, str],
+) -> None:
+    program = """
+import asyncio, logging, sys, coordlib
+logging.basicConfig(stream=sys.stdout)
+async def leak():
+    await coordlib.connect_async().counter("requests").add()
+with coordlib.Cluster.from_env():
+    for _ in range(16):
+        with coordlib.connect():
+            pass
+    print("all were closed")
+    for _ in range(9):
+        coordlib.connect().counter("requests").add()
+        asyncio.run(leak())
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], env=os.environ | environment, text=True)
+    before, after = output.split("all were closed")
+    assert (before.count("objects are open"), after.count("objects are open")) == (0, 1)
