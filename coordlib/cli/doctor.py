@@ -7,17 +7,18 @@ import errno
 import os
 import shutil
 import socket
+import stat
 import tempfile
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from coordlib import system
+from coordlib import ownership, system
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
-from coordlib.config import Timing
+from coordlib.config import Timing, host_of, is_loopback
 from coordlib.errors import CoordError
 from coordlib.monitoring.health import (
     Survey,
@@ -30,6 +31,7 @@ from coordlib.monitoring.health import (
 )
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.node.etcd.requests import Compare, PutOp, Txn
+from coordlib.node.member.driver import loopback_problem
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode
@@ -54,7 +56,7 @@ UNFIT_FILE_SYSTEMS: Final = {
 OK, WARN, FAIL = "ok", "warn", "FAIL"
 
 Finding = tuple[str, str]
-"""OK, WARN or FAIL, and a text for people."""
+"""A level and a text for people. FAIL means that something needs attention now, and WARN is advice."""
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -102,7 +104,7 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
         events = _events(observer) if checks_events else []
         node, surveys = values["node"], observer.surveys()
     findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['name']!r}")]
-    findings += _members(values, surveys[0])
+    findings += [*_members(values, surveys[0]), *_loopback(values, surveys[0])]
     if len(surveys) > (cores := os.cpu_count() or 1):
         findings.append(
             (
@@ -125,7 +127,7 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
         findings = [(OK, f"settings: a member of cluster {values['name']!r}, with the log {stored.address}")]
         try:
             client.refresh()
-            endpoints, begin = stored.endpoints(), time.perf_counter()
+            endpoints, has_cluster, begin = stored.endpoints(), stored.exists(), time.perf_counter()
             # It changes nothing, but needs the permission, a quorum and room.
             client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
         except CoordError as error:
@@ -139,7 +141,7 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
                 findings.append(
                     (OK, f"log: etcd {server['version']} at {name} has {format_size(server['size_bytes'])}")
                 )
-        findings += [(WARN, f"log: {text}") for text in etcd_problems(client.status())]
+        findings += [(FAIL, f"log: {text}") for text in etcd_problems(client.status())]
         if client.has_all_history():
             findings.append(
                 (WARN, "log: etcd has never been compacted. Without --auto-compaction-retention, it fills up")
@@ -155,9 +157,12 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
             )
         )
     if not endpoints:
-        return [*findings, (WARN, "cluster: no member runs")]
+        return [*findings, (FAIL if has_cluster else WARN, "cluster: no member runs")]
     with closing(_observer(cluster, {"members": dict(enumerate(endpoints))})) as observer:
-        return [*findings, *_cluster(observer.surveys())]
+        surveys = observer.surveys()
+    if not surveys[0].statuses:
+        findings.append((FAIL, f"cluster: etcd lists members that do not answer, at {', '.join(endpoints)}"))
+    return [*findings, *_cluster(surveys)]
 
 
 def _curve() -> Finding:
@@ -215,14 +220,17 @@ def _cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
         # `_peers` has named the endpoints at which nobody listens.
         refusals = [text for text in survey.problems() if not text.startswith("nobody answers")]
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
-    texts = [*problems_of(surveys), *by_shard([each.incidents() for each in surveys])]
+    problems, texts = problems_of(surveys), by_shard([each.incidents() for each in surveys])
     if node and survey.leader and node not in survey.endpoints:
-        texts.append(f"{node!r} is not a member yet: see `coordlib members add`")
+        problems.append(f"{node!r} is not a member yet: see `coordlib members add`")
     lists = [status.get("members", {}) for status in survey.statuses.values()]
     if older := {name for members in lists for name, entry in members.items() if entry.get("is_older")}:
         texts.append(f"new features are refused until you upgrade coordlib on {', '.join(sorted(older))}")
-    level = OK if all(each.leader for each in surveys) else FAIL if survey.newest["is_formed"] else WARN
-    return [(level, f"cluster: {headline_of(surveys)}"), *((WARN, f"cluster: {text}") for text in texts)]
+    return [
+        (OK if all(each.leader for each in surveys) else FAIL, f"cluster: {headline_of(surveys)}"),
+        *((FAIL, f"cluster: {text}") for text in problems),
+        *((WARN, f"cluster: {text}") for text in texts),
+    ]
 
 
 def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
@@ -241,12 +249,35 @@ def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
     return findings
 
 
+def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
+    """Report a member that listens only on loopback, although its name or the other members suggest several hosts."""
+    node, members = values["node"], values["members"]
+    endpoint = values.get("bind") or members[node]
+    address = _loopback_address(endpoint)
+    if not address:
+        return []
+    has_remote_peers = any(
+        host_of(other) and not _loopback_address(other) for name, other in members.items() if name != node
+    )
+    if not has_remote_peers and is_loopback(host_of(members[node])):
+        return []
+    has_leader = survey.statuses.get(node, {}).get("leader")  # a proxy may forward the connections
+    level = FAIL if has_remote_peers and not has_leader else WARN
+    return [(level, f"members: {loopback_problem(endpoint, address)}")]
+
+
+def _loopback_address(endpoint: str) -> str:
+    """Return the first address of an endpoint's host if all its addresses are on loopback, and otherwise ""."""
+    try:
+        addresses = [str(found[4][0]) for found in socket.getaddrinfo(host_of(endpoint), None)]
+    except (OSError, UnicodeError):
+        return ""
+    return addresses[0] if all(map(is_loopback, addresses)) else ""
+
+
 def _address(endpoint: str) -> tuple[str, int] | None:
-    scheme, _, rest = endpoint.partition("://")
-    if scheme != "tcp":
-        return None
-    host, _, port = rest.rpartition(":")
-    return host.strip("[]"), int(port)
+    host = host_of(endpoint)
+    return (host, int(endpoint.rpartition(":")[2])) if host else None
 
 
 def _listening(endpoint: str) -> list[Finding]:
@@ -299,27 +330,28 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     if directory is None:
         return [(WARN, "data_dir: missing, so this member loses its data when it stops")]
     # Test the nearest existing directory. The member creates the rest of the path.
-    existing = os.path.abspath(directory)
-    while not os.path.isdir(existing):
-        existing = os.path.dirname(existing)
+    existing = ownership.nearest_directory(directory)
     times_ms: list[float] = []
     has_joined = False
     try:
         if existing == os.path.abspath(directory):
             check_mode(existing)
+            if problem := _foreign_file_problem(existing):
+                return [(FAIL, f"data_dir {directory}: {problem}")]
             count = len(surveys)
             check_shards(existing, count)
             has_joined = all(
                 _has_joined(values, directory_of(existing, index, count)) for index in range(count)
             )
-        with tempfile.NamedTemporaryFile(dir=existing, prefix=".coordlib-doctor-") as file:
+        with tempfile.TemporaryFile(dir=existing) as file:
             for _ in range(SYNCS):
                 start = time.perf_counter()
                 os.write(file.fileno(), b"\0" * SYNC_SIZE_BYTES)
                 system.sync_data(file.fileno())
                 times_ms.append((time.perf_counter() - start) * 1000)
     except OSError as exc:
-        return [(FAIL, f"data_dir {directory}: {existing} cannot be used: {exc.strerror or exc}")]
+        reason = f"{exc.strerror or exc}{ownership.chown_advice(exc, directory)}"
+        return [(FAIL, f"data_dir {directory}: {existing} cannot be used: {reason}")]
     except CoordError as error:
         return [(FAIL, f"data_dir: {error.message}")]
     times_ms.sort()
@@ -333,14 +365,32 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
             WARN,
             f"{text}: a member loses the leadership if a write takes longer than an election timeout",
         )
-    problems = [disk_problem(shutil.disk_usage(existing).free), _file_system_problem(existing)]
+    problems = [disk_problem(shutil.disk_usage(existing).free)]
+    if has_joined and not any(survey.statuses for survey in surveys):
+        problems.append("it belongs to a cluster of which no member answers. Start the members")
     record = surveys[0].newest.get("members", {}).get(values["node"])
     if record and record.get("state") not in ("joining", "replaced") and not has_joined:
         problems.append(
             "it has no data of the cluster. If this member has run before, the others refuse it. Give it its own "
             f"directory back, or run `coordlib members replace {values['node']}`"
         )
-    return [speed, *((WARN, f"data_dir {directory}: {problem}") for problem in problems if problem)]
+    findings = [(WARN, _file_system_problem(existing)), *((FAIL, problem) for problem in problems)]
+    return [speed, *((level, f"data_dir {directory}: {text}") for level, text in findings if text)]
+
+
+def _foreign_file_problem(directory: str) -> str:
+    """Name a private file that the service cannot open. Under root, the directory's owner counts as the service's user."""
+    user = os.stat(directory).st_uid if ownership.is_root() else os.geteuid()
+    for folder, _, names in os.walk(directory) if user != ownership.ROOT else ():
+        for name in names:
+            with suppress(FileNotFoundError):
+                status = os.lstat(path := os.path.join(folder, name))
+                if status.st_uid != user and not status.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+                    owner = system.describe_user(status.st_uid)
+                    return (
+                        f"{path} belongs to the user {owner}: run {ownership.chown_command(directory, user)}"
+                    )
+    return ""
 
 
 def _has_joined(values: dict[str, Any], directory: str) -> bool:

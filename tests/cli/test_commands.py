@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -63,7 +64,7 @@ def test_doctor_reports_problems(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cli: CommandLine, solo: Members
 ) -> None:
     """A port in use, a directory that cannot be written, and invalid settings."""
-    monkeypatch.setattr("coordlib.cli.doctor.tempfile.NamedTemporaryFile", _refuse)
+    monkeypatch.setattr("coordlib.cli.doctor.tempfile.TemporaryFile", _refuse)
     cli.use(solo)
     cli.set(node="a", members=f"a={solo.endpoints['solo']},b={free_endpoint()}", data_dir=tmp_path)
     out = cli("doctor", 1)
@@ -108,9 +109,46 @@ def test_doctor_notices_a_lost_directory(cli: CommandLine, three: Members) -> No
     three.close("c")
     until(lambda: three.clusters["a"].stats()["leader"] in ("a", "b"))
     cli.use(three, "c")
-    assert "members replace c" not in cli("doctor")
+    assert "members replace c" not in cli("doctor", 1)
     cli.set(data_dir=three.directory / "empty")
-    assert "members replace c" in cli("doctor")
+    assert "members replace c" in cli("doctor", 1)
+
+
+def test_doctor_fails_while_a_member_or_the_whole_cluster_is_down(cli: CommandLine, three: Members) -> None:
+    three.close("c")
+    cli.use(three)
+    assert f"FAIL cluster: c at {three.endpoints['c']} does not answer" in cli("doctor", 1)
+    three.close()
+    cli.use(three, "a")
+    assert "no member answers. Start the members" in cli("doctor", 1)
+
+
+def test_doctor_fails_for_every_problem_that_the_status_lists(
+    cli: CommandLine, solo: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.monitoring.health.IN_DOUBT_MS_MAX", -1)
+    cli.use(solo, "solo")
+    assert "FAIL cluster: a transaction has been unfinished" in cli("doctor", 1)
+
+
+def test_a_host_name_on_loopback_is_diagnosed_by_doctor_and_at_the_start(
+    cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket,
+        "getaddrinfo",
+        lambda host, *rest, **more: look_up("127.0.0.1" if host in ("web", b"web") else host, *rest, **more),
+    )
+    members = Members(["a"], tmp_path)
+    members.endpoints = {"a": free_endpoint().replace("127.0.0.1", "web"), "b": "tcp://192.0.2.1:7400"}
+    diagnosis = "listens only at the loopback address 127.0.0.1, because 'web' resolves to it"
+    cli.use(members, "a")
+    assert f"FAIL members: this member {diagnosis}" in cli("doctor", 1)
+    with pytest.raises(coordlib.StartError, match=diagnosis):
+        members.make("a", start_timeout=2).start()
+    cli.set(bind=members.endpoints["a"].replace("web", "0.0.0.0"))
+    assert "listens only" not in cli("doctor")
 
 
 @pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="needs a file system in memory")

@@ -149,11 +149,12 @@ def test_the_tools_name_the_log(
     for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": url, "ELECTION_TIMEOUT": "3,4.5"}.items():
         monkeypatch.setenv(f"COORDLIB_{name}", value)
     assert "no member of cluster 'shop' runs" in run("status", 2)
-    findings = run("doctor", 0)
+    findings = run("doctor", 1)
+    assert "FAIL log: etcd at 127.0.0.1:1" in findings and "warn cluster: no member runs" in findings
     assert "never been compacted" in findings and "`bind`" in findings
     with monkeypatch.context() as patch:
         patch.setenv("COORDLIB_BIND", "tcp://192.0.2.1:7400")
-        assert "`bind`" not in run("doctor", 0)
+        assert "`bind`" not in run("doctor", 1)
     with pytest.raises(ConfigError, match="set COORDLIB_ENDPOINTS"):
         Cluster.connect()
     with (
@@ -162,11 +163,27 @@ def test_the_tools_name_the_log(
         httpx.Client(base_url=site, trust_env=False, headers={"Authorization": f"Bearer {token}"}) as browser,
     ):
         assert f"log: {url}; 3 of 4 servers answer" in run("status", 0)
-        assert "leads term 1" in run("doctor", 0)
+        assert "leads term 1" in run("doctor", 1)
         page, metrics = browser.get("/overview").json(), browser.get("/metrics").text
     assert page["problems"] == ["etcd at 127.0.0.1:1: it refuses connections: is it running?"]
     assert [table["title"] for table in page["tables"][:2]] == ["The log is in etcd", "Locks"]
     assert 'coordlib_log_info{log="etcd"} 1' in metrics
     assert 'coordlib_etcd_healthy{server="127.0.0.1:1"} 0' in metrics
+    assert "FAIL cluster: no member runs" in run("doctor", 1)
     monkeypatch.setenv("COORDLIB_SECRET", OTHER_SECRET)
     assert "another secret" in run("doctor", 1)
+
+
+def test_a_member_starts_although_the_name_of_its_runtime_directory_is_taken(
+    etcd_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Later processes still share that member after the name has become free."""
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    with Cluster("shop", log=etcd_url, secret=SECRET):
+        (name,) = tmp_path.glob("coordlib-*")
+    until(lambda: not name.exists())
+    name.symlink_to(tmp_path)
+    with Cluster("shop", log=etcd_url, secret=SECRET) as first:
+        name.unlink()
+        with Cluster("shop", log=etcd_url, secret=SECRET) as second:
+            assert first.stats()["node"] == second.stats()["node"]

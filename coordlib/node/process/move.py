@@ -93,6 +93,10 @@ class StoredCluster:
     def _closed(self, text: bytes) -> UsageError:
         return UsageError(f"this cluster in etcd is closed: {text.decode(errors='replace')}")
 
+    def exists(self) -> bool:
+        """Return whether a member has ever run with this prefix."""
+        return CLUSTER in self._read(*HEAD)
+
     def endpoints(self) -> list[str]:
         """Of the members that run."""
         found = self._read(*HEAD)
