@@ -144,7 +144,9 @@ def _parser() -> argparse.ArgumentParser:
     _operating_commands(command)
 
     doctor = command(
-        "doctor", "check this machine, the settings of a member, and its running cluster", epilog=_ENVIRONMENT
+        "doctor",
+        "check this machine, the settings of a member, and its running cluster",
+        epilog=f"The exit code is 1 if anything needs attention. Warnings do not change it. {_ENVIRONMENT}",
     )
     _setting_arguments(doctor)
     doctor.add_argument(
@@ -253,12 +255,12 @@ def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None
     transfer.add_argument("member", nargs="?", metavar="MEMBER", help="default: the best other member")
     _attach_arguments(transfer)
     backup = add("backup", "write all data of a running cluster to a file")
-    backup.add_argument("file", metavar="FILE")
+    backup.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard output")
     _attach_arguments(backup)
 
     not_before = "time of the newest id of the original, if it may be later than the clock here"
     restore = add("restore", "make the first member of a new cluster from a backup")
-    restore.add_argument("file", metavar="FILE")
+    restore.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard input")
     _restore_arguments(restore, not_before)
     repair = add("repair", "after the loss of a majority, make a new cluster from a stopped survivor")
     repair.add_argument(

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import argparse
 import os
+import stat
 import time
 from collections.abc import Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
+from coordlib import ownership
 from coordlib.cli.client import Client
 from coordlib.cli.ids import time_ms
-from coordlib.cli.output import show
+from coordlib.cli.output import show, show_error
 from coordlib.cli.settings import member_arguments, stored_cluster
 from coordlib.config import ClientSettings, check_name, check_secrets, milliseconds
 from coordlib.errors import ConfigError, UsageError
@@ -21,6 +23,7 @@ from coordlib.machine.locks import Locks
 from coordlib.monitoring.health import by_shard
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.common.driver import wall_ms
+from coordlib.node.process.directory import owner_problem
 from coordlib.node.process.restore import (
     known_endpoints,
     load_directory,
@@ -30,7 +33,7 @@ from coordlib.node.process.restore import (
     restore,
 )
 from coordlib.sharding import check_count, directory_of, endpoint_of, group_of
-from coordlib.storage.backups import read_backup
+from coordlib.storage.backups import BackupStream, read_backup
 from coordlib.storage.base import LogStorage
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
@@ -39,6 +42,7 @@ from coordlib.storage.shards import check_shards
 __all__ = ["run"]
 
 LOOK_SECONDS: Final = 0.05
+STDIN, STDOUT = 0, 1
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -62,32 +66,70 @@ def _transfer(arguments: argparse.Namespace) -> None:
 
 
 def _backup(arguments: argparse.Namespace) -> None:
-    with Client(arguments) as client:
-        revision = client.cluster.backup(arguments.file)
+    name = arguments.file
+    with ExitStack() as stack:
+        if (file := _open_stream(name)) is not None:
+            stack.enter_context(file)
+        client = stack.enter_context(Client(arguments))
+        if file is None:
+            revision, size_bytes = client.cluster.backup(name), os.path.getsize(name)
+        else:
+            stream = BackupStream(file)
+            name, revision, size_bytes = "the backup", client.stream_backup(stream), stream.size_bytes
         content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
-    show(f"{arguments.file} has {content}: {os.path.getsize(arguments.file):,} bytes")
+    report = show if file is None else show_error  # standard output may carry the backup
+    report(f"{name} has {content}: {size_bytes:,} bytes")
+
+
+def _open_stream(path: str) -> BinaryIO | None:
+    """Open standard output or a pipe for a backup. Return None if `path` names anything else."""
+    if _names_descriptor(path, STDOUT):
+        if os.isatty(STDOUT):
+            raise UsageError(
+                "standard output is a terminal, which would damage the backup. Redirect it to a file, and run `kubectl exec` "
+                "or `docker exec` without -t"
+            )
+        return open(STDOUT, "wb", closefd=False)
+    if os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode):
+        ownership.check_links(path)
+        ownership.check_not_planted(path)
+        return open(path, "wb")
+    return None
+
+
+def _names_descriptor(path: str, descriptor: int) -> bool:
+    """Return whether `path` is "-" or another name of a standard stream, such as /dev/stdout."""
+    with suppress(OSError):
+        return path == "-" or os.path.samestat(os.stat(path), os.fstat(descriptor))
+    return False
 
 
 def _restore(arguments: argparse.Namespace) -> None:
     values, not_before_ms = _settings(arguments)
-    pieces = read_backup(arguments.file)
+    is_stdin = _names_descriptor(arguments.file, STDIN)
+    name = "the backup" if is_stdin else arguments.file
+    # In a container, the member's volume may be the only place that is writable and large enough.
+    volume = values.get("data_dir") and ownership.nearest_directory(values["data_dir"])
+    spool_directory = volume if volume and os.access(volume, os.W_OK) else None
+    pieces = read_backup(STDIN if is_stdin else arguments.file, spool_directory)
     if not arguments.original_is_stopped:
         raise UsageError(
-            f"{arguments.file} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
+            f"{name} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
             "original cluster still runs, both will grant the same locks. Stop its members and applications for good, then "
             "repeat this with --original-is-stopped"
         )
     if values.get("log"):
         with stored_cluster(values["log"], values["name"], values.get("secret")) as stored:
             stored.restore(pieces, wall_ms(), not_before_ms)
-        show(f"restored {arguments.file} into {stored.address}. All locks are free. Start the applications")
+        show(f"restored {name} into {stored.address}. All locks are free. Start the applications")
         return
+    _check_owner(values["data_dir"])
     for shard in range(values["shards"]):
         _refuse_leader(_ask(values, shard, (), arguments.timeout))
     machine = restore(
         pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms, values["shards"]
     )
-    show(f"restored {arguments.file} into {values['data_dir']}")
+    show(f"restored {name} into {values['data_dir']}")
     _print_next_steps(values, machine)
 
 
@@ -128,6 +170,7 @@ def _repair(arguments: argparse.Namespace) -> None:
     """Repairs all shards if one needs it: they must have the same members."""
     values, not_before_ms = _settings(arguments)
     directory, node, count = values["data_dir"], values["node"], values["shards"]
+    _check_owner(directory)
     check_shards(directory, count)
     with ExitStack() as stack:
         shards = []
@@ -164,6 +207,7 @@ def _move(arguments: argparse.Namespace) -> None:
     directory, cluster, node = values["data_dir"], values["name"], values["node"]
     if values["shards"] > 1:
         raise UsageError("a log in etcd has no shards. Nothing was changed")
+    _check_owner(directory)
     with stored_cluster(arguments.to or arguments.source, cluster, values.get("secret")) as stored:
         if arguments.source:
             machine = stored.move_out(directory, node, wall_ms(), not_before_ms)
@@ -204,6 +248,11 @@ def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     values["data_dir"] = os.path.abspath(values["data_dir"])
     values["shards"] = check_count(values.get("shards", 1))
     return values, not_before_ms
+
+
+def _check_owner(directory: str) -> None:
+    if problem := owner_problem(directory):
+        raise UsageError(f"nothing was changed: {problem}")
 
 
 def _ask(

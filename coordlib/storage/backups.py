@@ -10,50 +10,66 @@ from __future__ import annotations
 
 import hashlib
 import os
+import stat
 import struct
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Final
+from typing import IO, BinaryIO, Final
 
-from coordlib import system
+from coordlib import ownership, system
 from coordlib.errors import UsageError
 from coordlib.storage.base import FORMAT_VERSION, check_format
 
-__all__ = ["BackupWriter", "read_backup"]
+__all__ = ["BackupStream", "BackupWriter", "read_backup"]
 
 PIECE_SIZE_BYTES_MAX: Final = 8 << 20
 _MAGIC: Final = b"coordbak"
 _NUMBER: Final = struct.Struct("<I")
 
 
-class BackupWriter:
-    """Writes a file that only its owner can read. It gets its name when it is complete and durable. Raises OSError."""
+class BackupStream:
+    """Writes a backup to an open file, which may be a pipe. Raises OSError."""
 
-    def __init__(self, path: str) -> None:
-        self._path = os.path.realpath(path)
-        if os.path.exists(self._path) and not os.path.isfile(self._path):
-            raise UsageError(f"{path} is not a regular file: give the name of the backup file")
-        self._directory = os.path.dirname(self._path)
-        self._temporary = f"{self._path}.{os.urandom(8).hex()}.tmp"
-        self._file = open(self._temporary, "xb", opener=partial(os.open, mode=0o600))  # noqa: SIM115
+    def __init__(self, file: BinaryIO) -> None:
+        self.size_bytes = 0
+        self._file = file
         self._hash = hashlib.sha256()
-        self._append(_MAGIC + _NUMBER.pack(FORMAT_VERSION))
 
     def _append(self, data: bytes) -> None:
         self._hash.update(data)
         self._file.write(data)
+        self.size_bytes += len(data)
 
     def write(self, piece: bytes) -> None:
+        if not self.size_bytes:
+            self._append(_MAGIC + _NUMBER.pack(FORMAT_VERSION))
         self._append(_NUMBER.pack(len(piece)) + piece)
 
     def finish(self) -> None:
+        """Write the hash, without which no reader accepts the backup. A regular file is durable afterwards."""
         self.write(b"")
-        self._file.write(self._hash.digest())
+        self._append(self._hash.digest())
         self._file.flush()
-        system.sync(self._file.fileno())
+        if stat.S_ISREG(os.fstat(self._file.fileno()).st_mode):
+            system.sync(self._file.fileno())
+
+
+class BackupWriter(BackupStream):
+    """Writes a file that only its owner can read. It gets its name when it is complete and durable. Raises OSError."""
+
+    def __init__(self, path: str) -> None:
+        ownership.check_links(path)
+        self._path = os.path.realpath(path)
+        if os.path.exists(path) and not os.path.isfile(path):
+            raise UsageError(f"{path} is not a regular file: give the name of the backup file")
+        self._temporary = f"{self._path}.{os.urandom(8).hex()}.tmp"
+        super().__init__(open(self._temporary, "xb", opener=partial(os.open, mode=0o600)))  # noqa: SIM115
+
+    def finish(self) -> None:
+        super().finish()
         os.replace(self._temporary, self._path)
-        system.sync_directory(self._directory)
+        system.sync_directory(os.path.dirname(self._path))
 
     def close(self) -> None:
         """Remove an unfinished file. Never raises."""
@@ -63,21 +79,50 @@ class BackupWriter:
             os.unlink(self._temporary)
 
 
-def read_backup(path: str) -> Iterator[bytes]:
+def read_backup(source: str | int, spool_directory: str | None = None) -> Iterator[bytes]:
     """
-    Check a whole file, and then return its pieces.
+    Check a whole backup, and then return its pieces.
+
+    Args:
+        source: A path, or the descriptor of standard input.
+        spool_directory: Where to keep a nameless copy of a pipe, which can be read only once. By default TMPDIR.
 
     Raises:
         UsageError: It cannot be read, is no backup, or is damaged.
         StartError: A newer version wrote it.
     """
-    for _ in _pieces(path):
-        pass
-    return _pieces(path)
+    pieces = _checked_pieces(source, spool_directory)
+    next(pieces)
+    return pieces
 
 
-def _pieces(path: str) -> Iterator[bytes]:
-    damaged = UsageError(f"{path} is damaged or incomplete: use another backup")
+def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[bytes]:
+    """Yield an empty piece once the backup has been checked, and then its pieces."""
+    name = source if isinstance(source, str) else "standard input"
+    try:
+        with ExitStack() as stack:
+            file: IO[bytes] = stack.enter_context(open(source, "rb", closefd=isinstance(source, str)))
+            if file.isatty():
+                raise UsageError(f"{name} is a terminal: redirect it from a backup file")
+            if not file.seekable():
+                import shutil  # applications never need these two
+                import tempfile
+
+                pipe, file = file, stack.enter_context(tempfile.TemporaryFile(dir=spool_directory))
+                shutil.copyfileobj(pipe, file)
+                file.seek(0)
+            start = file.tell()
+            for _ in _pieces(file, name):
+                pass
+            yield b""
+            file.seek(start)
+            yield from _pieces(file, name)
+    except OSError as error:
+        raise UsageError(f"{name} cannot be read: {error.strerror}") from error
+
+
+def _pieces(file: IO[bytes], name: str) -> Iterator[bytes]:
+    damaged = UsageError(f"{name} is damaged or incomplete: use another backup")
     digest = hashlib.sha256(_MAGIC)
 
     def read(size: int) -> bytes:
@@ -87,14 +132,10 @@ def _pieces(path: str) -> Iterator[bytes]:
         digest.update(data)
         return data
 
-    try:
-        with open(path, "rb") as file:
-            if file.read(len(_MAGIC)) != _MAGIC:
-                raise UsageError(f"{path} is no backup: give a file that `coordlib backup` wrote")
-            check_format(path, *_NUMBER.unpack(read(_NUMBER.size)))
-            while piece := read(*_NUMBER.unpack(read(_NUMBER.size))):
-                yield piece
-            if file.read(digest.digest_size + 1) != digest.digest():
-                raise damaged
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}") from error
+    if file.read(len(_MAGIC)) != _MAGIC:
+        raise UsageError(f"{name} is no backup: give a file that `coordlib backup` wrote")
+    check_format(name, *_NUMBER.unpack(read(_NUMBER.size)))
+    while piece := read(*_NUMBER.unpack(read(_NUMBER.size))):
+        yield piece
+    if file.read(digest.digest_size + 1) != digest.digest():
+        raise damaged

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
+import subprocess
+import sys
 import threading
-from contextlib import closing
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -19,6 +24,7 @@ from tests.clusters import member_of
 from tests.programs import until
 
 QUICK = "--timeout 0.1"
+COMMAND = (sys.executable, "-m", "coordlib")
 
 
 def fill(cluster: coordlib.Cluster) -> None:
@@ -68,6 +74,47 @@ def test_a_restore_has_all_data_and_repeats_no_number(
         assert [new > old for new, old in zip(numbers(solo.clusters["solo"]), before, strict=True)] == [
             True
         ] * 3
+
+
+@pytest.mark.parametrize(("target", "source"), [("-", "-"), ("/dev/stdout", "/dev/stdin")])
+def test_a_backup_streams_through_pipes_and_a_truncated_stream_changes_nothing(
+    solo: Members, cli: CommandLine, tmp_path: Path, target: str, source: str
+) -> None:
+    fill(solo.clusters["solo"])
+    cli.use(solo, "solo")
+    backup = subprocess.run([*COMMAND, "backup", target], capture_output=True, check=True, cwd=tmp_path)
+    assert f"{len(backup.stdout):,} bytes" in backup.stderr.decode()
+    solo.close()
+    shutil.rmtree(tmp_path / "solo")
+    line = [*COMMAND, "restore", source, "--original-is-stopped", *QUICK.split()]
+    truncated = subprocess.run(line, input=backup.stdout[:-1], capture_output=True, check=False)
+    assert (truncated.returncode, list(tmp_path.iterdir())) == (2, [])
+    assert b"damaged or incomplete" in truncated.stderr
+    subprocess.run(line, input=backup.stdout, check=True)
+    solo.start(["solo"])
+    check(solo.clusters["solo"])
+
+
+def test_a_backup_passes_through_a_named_pipe(
+    cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path
+) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with ThreadPoolExecutor() as pool:
+        pieces = pool.submit(read_backup, str(pipe))
+        cli(f"backup {pipe}")
+        assert list(pieces.result())
+
+
+@pytest.mark.parametrize(("make", "reason"), [(os.pipe, "Broken pipe"), (os.openpty, "is a terminal")])
+def test_a_backup_fails_if_standard_output_cannot_take_it(
+    cluster: coordlib.Cluster, make: Callable[[], tuple[int, int]], reason: str
+) -> None:
+    with ExitStack() as stack:
+        reader, writer = (stack.enter_context(open(end, "rb", buffering=0)) for end in make())
+        if not reader.isatty():
+            reader.close()
+        ended = subprocess.run([*COMMAND, "backup", "-"], stdout=writer, stderr=subprocess.PIPE, check=False)
+    assert ended.returncode == 2 and reason in ended.stderr.decode()
 
 
 def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Path) -> None:

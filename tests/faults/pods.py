@@ -11,12 +11,15 @@ import ctypes
 import json
 import os
 import re
+import shlex
+import shutil
 import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from typing import IO
 
 from tests.cli.conftest import SECRET
 from tests.faults.rig.netns import NamespaceNetwork
@@ -27,6 +30,8 @@ from tests.programs import HERE, until
 MEMBERS = ("shop-0", "shop-1", "shop-2")
 GRACE_SECONDS = 30  # the default of Kubernetes
 SERVE = ("-m", "coordlib.cli", "serve", "--verbose", "--http", ":8000")
+
+Stream = int | IO[bytes]
 
 
 class Pods(ExitStack):
@@ -47,9 +52,11 @@ class Pods(ExitStack):
             ThreadPoolExecutor(initializer=_enter, initargs=(f"{workspace.tag}-client",))
         )
 
-    def run(self, name: str, *arguments: str) -> subprocess.Popen[str]:
+    def run(
+        self, name: str, *arguments: str, stdin: Stream = subprocess.PIPE, stdout: Stream = subprocess.PIPE
+    ) -> subprocess.Popen[str]:
         """Start Python in a container of this pod."""
-        settings = {**self.settings, "NODE": name, "DATA_DIR": name}
+        settings = {**self.settings, "NODE": name, "DATA_DIR": f"{name}/coordlib"}
         environment = {f"COORDLIB_{key}": value for key, value in settings.items()}
         environment |= {"PATH": os.environ["PATH"], "PYTHONPATH": f"{HERE}:{HERE / 'transports'}"}
         script = 'exec "$@"' if name == "outside" else 'mount --bind hosts /etc/hosts && exec "$@"'
@@ -58,8 +65,8 @@ class Pods(ExitStack):
             [*self.network.prefix(name), *container, sys.executable, *arguments],
             cwd=self.directory,
             env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
+            stdin=stdin,
+            stdout=stdout,
             text=True,
         )
         self.enter_context(process)
@@ -95,6 +102,48 @@ class Pods(ExitStack):
             asyncio.run(self.network.move(name))
             self.signal(name, signal.SIGKILL)
             self.running.pop(name).wait(GRACE_SECONDS)
+
+    def follow_recipe(self, title: str) -> None:
+        """Run the commands under a heading of docs/operate/backups.md, as Kubernetes would."""
+        page = (HERE / "docs/operate/backups.md").read_text(encoding="utf-8")
+        script = page.split(f"### {title}\n")[1].split("```sh\n")[1].split("```")[0]
+        for line in script.replace(" && ", "\n").splitlines():
+            match shlex.split(line):
+                case ["kubectl", "exec", "-i", pod, "--", *command, "<", name]:
+                    with open(self.directory / name, "rb") as file:
+                        self._execute(pod, command, stdin=file)
+                case ["kubectl", "exec", pod, "--", *command, ">", name]:
+                    with open(self.directory / name, "wb") as file:
+                        self._execute(pod, command, stdout=file)
+                case ["kubectl", "exec", pod, "--", *command]:
+                    self._execute(pod, command)
+                case ["kubectl", "scale", "statefulset", "shop", "--replicas=0"]:
+                    self.delete(*self.running)
+                case ["kubectl", "scale", "statefulset", "shop", "--replicas=3"]:
+                    self.start(*MEMBERS)
+                case ["kubectl", "delete", "pvc", *claims]:
+                    for claim in set(claims) - {"--wait=false"}:
+                        shutil.rmtree(self.directory / claim.removeprefix("data-"))
+                case ["kubectl", "delete", "pod", pod] if pod in MEMBERS:
+                    self.delete(*self.running.keys() & {pod})
+                    self.start(pod)
+                case ["kubectl", "wait", "--for=condition=Ready", "pod/shop-0", _]:
+                    self.await_probe("readyz", "shop-0")
+                case ["kubectl", "wait" | "apply", *_] | ["kubectl", "delete", "pod", "restore"]:
+                    pass  # containers are created on demand here
+                case ["mv", old, new]:
+                    (self.directory / old).rename(self.directory / new)
+                case _:
+                    raise AssertionError(f"unknown command: {line}")
+
+    def _execute(self, pod: str, command: list[str], **streams: Stream) -> None:
+        name = "shop-0" if pod == "restore" else pod  # it has the settings and the volume of that pod
+        if command[0] == "coordlib":
+            assert self.run(name, "-m", *command, **streams).wait(120) == 0, command
+        else:
+            subprocess.run(
+                [part.removeprefix("/data/") for part in command], cwd=self.directory / name, check=True
+            )
 
     def get(self, name: str, path: str) -> tuple[int, str]:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import sys
 from collections.abc import Iterator
@@ -135,3 +136,23 @@ def test_members_and_clients_use_published_ports(pods: Pods) -> None:
     assert doctor.returncode == 0, report
     with writing(pods, "outside", f"tcp://{pods.network.address(follower)}:17400"):
         pods.delete(leader)
+
+
+def test_the_recipes_for_a_backup_a_lost_volume_and_a_restore_work(pods: Pods) -> None:
+    def output(line: str) -> str:
+        command = pods.run("client", "-m", "coordlib", *line.split())
+        text = command.communicate(timeout=60)[0]
+        assert command.returncode == 0, text
+        return text.strip()
+
+    pods.start(*MEMBERS)
+    pods.await_probe("readyz", *MEMBERS)
+    output("map put stock apples 3")
+    pods.follow_recipe("Back up a StatefulSet")
+    output("map put stock apples 4")
+    pods.crash("shop-2")
+    for recipe, apples in (("Replace a lost volume", "4"), ("Restore a StatefulSet", "3")):
+        pods.follow_recipe(recipe)
+        pods.await_probe("readyz", *MEMBERS)
+        assert output("map get stock apples") == apples
+        assert [member["state"] for member in json.loads(output("members list --json"))] == ["voter"] * 3

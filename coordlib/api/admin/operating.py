@@ -16,10 +16,10 @@ from coordlib.errors import CommitTimeout, ConditionFailed, UsageError
 from coordlib.machine.map_arguments import HISTORY_SIZES
 from coordlib.machine.maps import Maps
 from coordlib.ops.request import Do, OpGen, Pause
-from coordlib.storage.backups import BackupWriter
+from coordlib.storage.backups import BackupStream, BackupWriter
 from coordlib.wire.messages import Piece, RequestKind
 
-__all__ = ["backup_gen", "limit_history_gen", "pieces_gen", "transfer_gen"]
+__all__ = ["backup_gen", "limit_history_gen", "pieces_gen", "stream_gen", "transfer_gen"]
 
 ATTEMPTS: Final = 3
 LOOK_SECONDS: Final = 0.02
@@ -62,12 +62,17 @@ def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
 
 def _file_gen(node: Node, path: str) -> OpGen[Revision]:
     with closing(BackupWriter(path)) as file:
-        if (count := (yield from count_gen(node))) > 1:
-            file.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
-        revision = yield from pieces_gen(node, file.write)
-        for shard in range(1, count):
-            yield from pieces_gen(node, file.write, shard)
-        yield Do(file.finish)
+        return (yield from stream_gen(node, file))
+
+
+def stream_gen(node: Node, stream: BackupStream) -> OpGen[Revision]:
+    """Write a backup of all shards in a single attempt, and return the revision of shard 0."""
+    if (count := (yield from count_gen(node))) > 1:
+        stream.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
+    revision = yield from pieces_gen(node, stream.write)
+    for shard in range(1, count):
+        yield from pieces_gen(node, stream.write, shard)
+    yield Do(stream.finish)
     return revision
 
 
