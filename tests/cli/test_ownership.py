@@ -67,8 +67,9 @@ def test_no_command_of_root_leaves_files_in_the_directory_of_a_service(
 
 
 def test_root_does_not_start_a_local_cluster_in_the_directory_of_another_user(
-    cli: CommandLine, tmp_path: Path
+    cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # the command would keep its handlers
     give_away(tmp_path)
     cli.set(local_dir=tmp_path / "local")
     cli("locks run nightly -- true", 125)
