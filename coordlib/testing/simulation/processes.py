@@ -735,6 +735,8 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         host: The member on whose host it runs; "": it has a host of its own. The cluster knows it by the name of its host.
     """
 
+    read_only_claims = None  # simulated clients have the cluster secret
+
     def __init__(
         self, world: Network, name: str, endpoints: Sequence[str], group: int | None = 0, *, host: str = ""
     ) -> None:
