@@ -78,9 +78,8 @@ class _Declarations:
         noun = "command" if kind is RequestKind.COMMAND else "query"
         self._unknown = _Need(KeyRole.MEMBER, f"a {noun} that this member does not know")
         self._by_number: dict[int, _Need] = {}
-        self._by_head: dict[
-            bytes, _Need
-        ] = {}  # by the head of the CBOR array and the number: two or three bytes
+        # The key is the head of the CBOR array and the number: two or three bytes.
+        self._by_head: dict[bytes, _Need] = {}
         for number, declared in declarations.items():
             need = _Need(max(declared.role, REQUEST_ROLES[kind]), f"the {noun} {declared.name}")
             head = bytes((0x81 + len(declared.checks),)) + cbor.encode(number)
@@ -92,8 +91,8 @@ class _Declarations:
     def _decode(self, body: bytes) -> _Need:
         """Find the number as the machine does. It may follow a guard, or have an unusual encoding."""
         try:
-            items = cbor.read(body)
-        except cbor.MALFORMED:
+            items = cbor.decode_untrusted(body)
+        except cbor.CBORError:
             return self._unknown
         if type(items) is list and items and type(items[0]) is list:
             del items[0]

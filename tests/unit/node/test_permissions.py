@@ -207,6 +207,11 @@ def test_a_key_cannot_send_requests_of_operators_or_unknown_ones(claims: Claims)
         member.refusal(wire.LocalQuery(1, 0, body))
 
 
+def test_a_large_body_whose_keys_may_collide_is_refused_without_being_decoded() -> None:
+    body = cbor.encode([[], Maps.size.number, dict.fromkeys(range(3000))])
+    assert "does not know" in connected(READER).refusal(request(RequestKind.QUERY, body))
+
+
 def test_a_read_only_key_cannot_touch_a_session_or_an_eventual_map() -> None:
     member = connected(READER)
     query = Maps.size.encode(b"m")
