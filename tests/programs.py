@@ -24,7 +24,14 @@ NO_CPYTHON_TESTS = (
 
 def service_of(**functions: Callable[..., object]) -> object:
     """Return a service whose methods are these functions."""
-    return type("Service", (), {name: staticmethod(function) for name, function in functions.items()})()
+    return type("Service", (), {name: _as_method(function) for name, function in functions.items()})()
+
+
+def _as_method(function: Callable[..., object]) -> Callable[..., object]:
+    def method(self: object, /, *args: object, **kwargs: object) -> object:
+        return function(*args, **kwargs)
+
+    return method
 
 
 class Program:
