@@ -1,6 +1,7 @@
-"""Transports carry frames of bytes between nodes.
+"""
+Transports, which carry frames of bytes between nodes.
 
-Where to begin: `base.py` holds the contract, `FrameTransport`, and its settings and events. `registry.py` finds a
-transport by its name. The implementations are packages of their own, in `transports/`: `coordlib_zmq` for networks,
-`coordlib_memory` for clusters in one process. `coordlib.testing.suites.transport` tests any implementation.
+`base.py` defines the `FrameTransport` interface with its settings and events, and `registry.py` looks up a transport by
+name. The implementations are separate packages in `transports/`: `coordlib_zmq` for real networks, and
+`coordlib_memory` for clusters within one process. `coordlib.testing.suites.transport` can test any implementation.
 """

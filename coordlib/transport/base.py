@@ -1,17 +1,18 @@
-"""The contract between a node and the transport that carries its frames.
+"""
+The contract between a node and the transport that carries its frames.
 
-A transport moves frames of bytes and never decodes them. It keeps no cluster state, and starts no Python
-thread except to look up host names. One thread uses it; `wake` may be called from any thread. Frames of one
-connection arrive in order; there is no order across connections.
+A transport moves frames of bytes and never decodes them. It keeps no cluster state, and starts no Python threads except
+to resolve host names. It is used by a single thread, although `wake` may be called from any thread. The frames of one
+connection arrive in order, but there is no ordering across connections.
 
-A forked child does not use it. A transport with descriptors closes them there by itself (`coordlib.fork.register`), so
-that peers notice when the parent dies.
+A forked child must not use its parent's transport. A transport that owns file descriptors closes them automatically in
+the child (see `coordlib.fork.register`), so that peers notice when the parent dies.
 
-As with ZeroMQ's DEALER and ROUTER, there are two kinds of ends:
+As with ZeroMQ's DEALER and ROUTER sockets, there are two kinds of endpoint:
 
-* A *connection* was opened by this side (`connect`, `send`).
-* A *route* is the other end of a connection that a peer has opened (`reply`). It is an opaque value, belongs
-  to one connection of one peer, and ends with it.
+* A *connection* is opened by this side (`connect`, `send`).
+* A *route* is our end of a connection that a peer has opened (`reply`). It is an opaque value that is only valid while
+  that connection lasts.
 """
 
 from __future__ import annotations
@@ -41,7 +42,12 @@ class Lane:
 
 
 class FrameReceived(NamedTuple):
-    """A frame from one of our connections (`connection` > 0, no route), or from a route (`connection` = 0)."""
+    """
+    An event reporting that a frame has arrived.
+
+    If the frame arrived on a connection that we opened, `connection` is positive and `route` is empty. Otherwise
+    `connection` is 0 and `route` identifies the sender.
+    """
 
     connection: int
     route: bytes
@@ -49,19 +55,27 @@ class FrameReceived(NamedTuple):
 
 
 class ConnectionUp(NamedTuple):
-    """The connection has completed its transport handshake and can carry frames. May follow a ConnectionDown."""
+    """An event reporting that a connection has completed its handshake and can carry frames. It recurs after a reconnect."""
 
     connection: int
 
 
 class ConnectionDown(NamedTuple):
-    """The connection was lost; the transport connects again. Frames that were sent before may have arrived or not."""
+    """
+    An event reporting that a connection was lost.
+
+    The transport reconnects automatically. Frames that were sent earlier may or may not have arrived.
+    """
 
     connection: int
 
 
 class RouteEnded(NamedTuple):
-    """The connection of a route was lost. If a transport cannot tell, the next `reply` shows it."""
+    """
+    An event reporting that a peer's connection to us was lost.
+
+    If a transport cannot detect this, the loss shows up in the next `reply` instead.
+    """
 
     connection: int  # always 0
     route: bytes
@@ -69,10 +83,10 @@ class RouteEnded(NamedTuple):
 
 class HandshakeFailed(NamedTuple):
     """
-    A handshake failed, or its host name has no address. So no frame could be exchanged.
+    An event reporting that a handshake failed or a host name could not be resolved, so no frames were exchanged.
 
-    `connection` > 0: one of our connections failed for this `reason`.
-    `connection` = 0: a peer tried to connect to us; `address` is its address, if known.
+    A positive `connection` identifies the outgoing connection that failed. If `connection` is 0, a peer tried to
+    connect to us, and `address` is the peer's address if it is known.
     """
 
     connection: int
@@ -87,15 +101,15 @@ TransportEvent: TypeAlias = FrameReceived | ConnectionUp | ConnectionDown | Rout
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransportSettings:
     """
-    The settings of a transport.
+    The keys, timeouts and queue limits that a transport is created with.
 
-    Keys are raw 32-byte Curve25519 keys, the same for all members. `server_*` is the pair of accepting
-    sockets, `client_*` that of connecting sockets. A transport must refuse every client key that is not in
-    `keys`. During a change of secret there are several sets: all are accepted, and the first is tried first. `server_secret`
-    is empty in a process with a client key, which never listens.
+    The keys are raw 32-byte Curve25519 keys, and are the same for all members. Accepting sockets use the `server_*`
+    pair, and connecting sockets use the `client_*` pair. A transport must refuse any client key that is not in `keys`.
+    While the secret is being rotated there are several key sets, all of which are accepted, and the first is tried
+    first. `server_secret` is empty in a process that only has a client key, since such a process never listens.
 
-    A connection is probed every `heartbeat_interval_ms`, and is lost if no answer comes within `heartbeat_timeout_ms`.
-    Routes may be probed more rarely.
+    A connection is probed every `heartbeat_interval_ms`, and counts as lost if no answer arrives within
+    `heartbeat_timeout_ms`. Routes may be probed less often.
     """
 
     keys: Sequence[TransportKeys] = ()
@@ -121,50 +135,70 @@ class TransportKeys:
 @runtime_checkable
 class FrameTransport(Protocol):
     """
-    See the module's docstring. Made by `factory(settings)`, which opens nothing.
+    The interface of a transport, which carries opaque frames of bytes between nodes.
 
-    A factory with the attribute `needs_keys = False` gets settings without keys.
+    A transport is created by calling `factory(settings)`, which must not open any sockets. If the factory has the
+    attribute `needs_keys = False`, the settings contain no keys. The module's docstring describes the rest of the
+    contract.
     """
 
     def bind(self, endpoint: str) -> str:
         """
-        Accept connections at `endpoint`. Return the endpoint with its real port, in case port 0 was given.
+        Start accepting connections at `endpoint`. Return the endpoint with the actual port, which matters if port 0 was
+        given.
 
         Raises:
-            StartError: The address is taken, malformed, or belongs to another machine. The message says which.
+            StartError: The address is in use, is malformed, or belongs to another machine.
         """
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
-        """Open a connection and keep it up until `disconnect`. Return its id, which is > 0 and never reused."""
+        """
+        Open a connection, and keep reconnecting until `disconnect` is called. Return a positive id that is never
+        reused.
+        """
 
     def disconnect(self, connection: int) -> None:
         """Close a connection permanently. Unknown ids are ignored."""
 
     def send(self, connection: int, frame: bytes) -> bool:
-        """Queue a frame. Return False, without queuing it, if not connected or the queue is full. Never blocks."""
+        """
+        Queue a frame without blocking. Return False, and drop the frame, if the connection is down or its queue is
+        full.
+        """
 
     def reply(self, route: bytes, frame: bytes) -> bool:
-        """Queue a frame to the other end of a route. Return False if the route has ended or its queue is full. Never blocks."""
+        """
+        Queue a frame for the peer on `route` without blocking. Return False if the route has ended or its queue is
+        full.
+        """
 
     def drop_route(self, route: bytes) -> None:
-        """Close the connection of a misbehaving peer, if the transport can; otherwise do nothing."""
+        """Close the connection of a misbehaving peer. Do nothing if the transport is unable to close it."""
 
     def has_room(self) -> bool:
-        """Whether clients may have so many connections. If not, the newest client is dropped: members need the rest."""
+        """
+        Return True if the number of connections is still within the limit for clients.
+
+        When this returns False, the node drops the newest client, because the remaining capacity is reserved for
+        members.
+        """
 
     def poll(self, timeout_seconds: float) -> list[TransportEvent]:
         """
-        Wait for events, at most `timeout_seconds`, and return them. 0 does not wait.
+        Wait up to `timeout_seconds` for events, and return them. A timeout of 0 returns immediately.
 
-        One call returns at most a few thousand events; the rest stays queued. `wake` ends the wait. Bad input
-        is dropped and reported as an event, never raised.
+        Each call returns at most a few thousand events, and leaves the rest queued. `wake` interrupts the wait. Invalid
+        input is dropped and reported as an event; it never raises an exception.
         """
 
     def wake(self) -> None:
-        """Make the current or the next `poll` return at once. Any thread may call it, often; it never blocks."""
+        """
+        Make the current or next `poll` return immediately. This never blocks, and may be called frequently from any
+        thread.
+        """
 
     def close(self) -> None:
-        """Close everything at once. Unsent frames may be lost. Idempotent."""
+        """Close all connections immediately, possibly losing unsent frames. It is safe to call this more than once."""
 
     def counters(self) -> dict[str, int]:
-        """Counts of dropped and refused input, by stable names."""
+        """Return the counters of dropped and refused input, keyed by names that are stable across releases."""

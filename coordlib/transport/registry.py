@@ -1,7 +1,8 @@
-"""Finding transports by name.
+"""
+Lookup of transports by name.
 
-An installed package offers a transport through the entry-point group `coordlib.transports`. No transport is
-imported before it is used.
+An installed package provides a transport through the entry-point group `coordlib.transports`. A transport is not
+imported until it is used.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ __all__ = ["TransportFactory", "find_transport", "installed"]
 
 TransportFactory: TypeAlias = Callable[[TransportSettings], FrameTransport]
 
-# These come with coordlib. They are found without metadata, which takes 50 modules to read and which a checkout
-# that was never installed does not have.
+# The transports that ship with coordlib are found without package metadata, because reading the metadata imports 50
+# modules, and because a checkout that was never installed has none.
 _BUILT_IN = {"memory": ("coordlib_memory", "MemoryTransport"), "zmq": ("coordlib_zmq", "ZmqTransport")}
 
 
@@ -36,7 +37,7 @@ def find_transport(name: str) -> TransportFactory:
     Import the transport called `name` and return its factory.
 
     Raises:
-        TransportNotFound: No installed package offers it, or its package cannot be imported.
+        TransportNotFound: No installed package provides the transport, or its package cannot be imported.
     """
     if name in _BUILT_IN:
         module, attribute = _BUILT_IN[name]
@@ -45,7 +46,7 @@ def find_transport(name: str) -> TransportFactory:
         if point is None:
             names = installed()
             raise TransportNotFound(
-                f"no transport is called {name!r}; installed are: {', '.join(names)}",
+                f"no transport is called {name!r}; the installed transports are: {', '.join(names)}",
                 name=name,
                 installed=names,
             )

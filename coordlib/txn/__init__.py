@@ -1,8 +1,10 @@
-"""Two-phase commit: participants, the decision, and recovery after failures.
+"""
+Two-phase commit: participants, the decision, and recovery after failures.
 
-Begin with `commit` (the initiator's steps), then `service_branches` (a participant's side) and `recovery`. All are
-generators that yield requests and the application's own I/O. The decision is one entry of the replicated log, applied in
-`machine/transactions.py`. `gtid` explains the names of transactions (*gtid*) and of their branches (*bqual*).
+Start reading at `commit` (the initiator's side), then `service_branches` (a participant's side) and `recovery`. All
+three are written as generators that yield requests and the application's own I/O. The decision is a single entry of the
+replicated log, which `machine/transactions.py` applies. `gtid` explains how transactions (*gtid*) and their branches
+(*bqual*) are named.
 
-What must not live here: threads, tasks, sockets and clocks.
+This package does not use threads, tasks, sockets or clocks of its own.
 """

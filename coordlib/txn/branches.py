@@ -1,9 +1,9 @@
-"""The contract between commit and the resources that take part: databases, service journals.
+"""The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
 
 A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. Adapters for
 databases are in `coordlib.txn.resources`; applications may write their own.
 
-States of a branch. Only the drawn calls are made::
+A branch goes through the following states, and only receives the calls that are shown::
 
     active ──prepare──▶ YES: prepared ──commit──▶ committed
        │        ├─────▶ READ_ONLY: ended           (idempotent)
@@ -38,24 +38,30 @@ A = TypeVar("A")
 
 
 class Vote(Enum):
-    """A branch's answer to `prepare`. To vote NO, it raises `BranchFailed`."""
+    """A branch's answer to `prepare`. A branch votes NO by raising `BranchFailed`."""
 
-    YES = "yes"  # prepared: durable, and able to commit or roll back
-    READ_ONLY = "read-only"  # it wrote nothing, and has ended
+    YES = "yes"  # prepared: the branch is durable, and can commit or roll back
+    READ_ONLY = "read-only"  # the branch wrote nothing, and has already ended
 
 
 class Finish(Enum):
-    """How a prepared branch ended when recovery finished it."""
+    """The result of recovery's attempt to commit or roll back a prepared branch."""
 
     DONE = "done"
-    ALREADY = "already"  # finished before, as decided
-    HEURISTIC_ROLLBACK = "heuristic-rollback"  # rolled back by hand, but decided to commit
-    HEURISTIC_COMMIT = "heuristic-commit"  # committed by hand, but decided to roll back
+    ALREADY = "already"  # it had already finished in line with the decision
+    HEURISTIC_ROLLBACK = "heuristic-rollback"  # rolled back by hand, although the decision was to commit
+    HEURISTIC_COMMIT = "heuristic-commit"  # committed by hand, although the decision was to roll back
     HAZARD = "hazard"  # gone, with no proof of how it ended
 
     @classmethod
     def found(cls, was_committed: bool | None, commit: bool) -> Finish:
-        """Compare how a branch has already ended, or None if there is no proof, with the decision to commit or not."""
+        """
+        Classify a branch that has already ended, by comparing its actual outcome with the decision.
+
+        Args:
+            was_committed: Whether the branch was committed, or None if the resource cannot prove how it ended.
+            commit: Whether the decision was to commit.
+        """
         if was_committed is None:
             return cls.HAZARD
         if was_committed == commit:
@@ -65,21 +71,28 @@ class Finish(Enum):
 
 class BranchFailed(Exception):
     """
-    A vote of NO: the branch is not committed. It has rolled back, or does so when its connection closes.
+    Raised by a branch to vote NO.
+
+    The branch is not committed. It has either rolled back already, or will do so when its connection closes.
 
     Attributes:
-        for_caller: An error that the commit raises instead of TransactionAborted, such as the one of an ORM's own commit.
+        for_caller: An error for the commit to raise in place of `TransactionAborted`, such as the error that an ORM's
+            own commit would have raised.
     """
 
     for_caller: Exception | None = None
 
 
 class BranchUnknown(Exception):
-    """A one-phase commit may or may not have taken effect."""
+    """Raised when a one-phase commit may or may not have taken effect."""
 
 
 class BranchHeuristic(Exception):
-    """A prepared branch was ended against the decision, or has vanished without proof. `finish` says which."""
+    """
+    Raised when a prepared branch has ended contrary to the decision, or has vanished with no proof of its outcome.
+
+    The `finish` attribute distinguishes these cases.
+    """
 
     def __init__(self, finish: Finish, message: str) -> None:
         super().__init__(message)
@@ -87,33 +100,35 @@ class BranchHeuristic(Exception):
 
 
 class ResourceBusy(Exception):
-    """A branch cannot be finished yet, because another process is finishing it or its connection is still open."""
+    """Raised when a branch cannot be finished yet, because another process is finishing it or its connection is open."""
 
 
 class PreparedBranch(NamedTuple):
-    """A prepared branch as its resource lists it."""
+    """A prepared branch, as listed by the resource that stores it."""
 
     gtid: bytes
     bqual: bytes  # made by `BranchName.pack`
-    detail: str  # the database's own name for it, for people
+    detail: str  # the database's own name for the branch, shown to operators
 
 
 class Enlistable(Generic[C, A]):
-    """A base class that tells type checkers what `enlist` returns for a resource: to a thread, and to a task."""
+    """A base class that declares, for type checkers, what enlisting a resource returns in sync code and in async code."""
 
 
 class Resource(Protocol):
     """
-    A database or journal, as recovery sees it.
+    The interface that recovery uses to find and finish the prepared branches of a database or journal.
 
-    All methods block. They are called on any thread, one at a time.
+    All methods block. They may be called from any thread, but never concurrently.
 
-    A resource without two-phase commit, such as SQLite, sets the optional attribute `can_prepare` to False. It must then be
-    the only thing that its transaction uses, and its branches are only asked to commit in one phase or to roll back.
+    A resource that lacks two-phase commit, such as SQLite, sets the optional attribute `can_prepare` to False. It must
+    then be the only thing that its transaction uses, and its branches are only ever asked to commit in one phase or to
+    roll back.
 
     Attributes:
-        name: The name in the decision's list of branches. Every node that reaches the same store uses the same name.
-        tag: `gtid.resource_tag(name)`.
+        name: The name under which the decision lists this resource's branches. All nodes that use the same store must
+            use the same name.
+        tag: The short form of the name, `gtid.resource_tag(name)`.
     """
 
     @property
@@ -124,51 +139,62 @@ class Resource(Protocol):
 
     def prepared(self) -> list[PreparedBranch]:
         """
-        List this cluster's prepared branches: our format id, our cluster's tag, this very database.
+        Return the prepared branches that belong to this cluster.
+
+        Only include branches in this database whose names carry coordlib's format id and this cluster's tag.
 
         Raises:
-            Exception: The resource cannot be reached now. Recovery tries again later.
+            Exception: The resource is currently unreachable. Recovery tries again later.
         """
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
-        Commit or roll back a prepared branch. Idempotent.
+        Commit or roll back a prepared branch. It is safe to call this more than once.
 
-        If the branch is gone, the result must be HAZARD unless the resource can prove how it ended.
+        If the branch no longer exists, the result must be HAZARD unless the resource can prove how the branch ended.
 
         Raises:
-            ResourceBusy: This branch cannot be finished yet.
-            Exception: The resource cannot be reached now. The branch is still prepared, or has ended as asked.
+            ResourceBusy: The branch cannot be finished yet.
+            Exception: The resource is currently unreachable. The branch is either still prepared, or has ended as
+                requested.
         """
 
 
 class Branch(Protocol):
     """
-    One transaction's work in one resource, in this process.
+    The work that one transaction does in one resource, within this process.
 
-    All methods block, at most until the transaction's timeout. They are called one at a time, on any thread.
+    All methods block, but no longer than the transaction's timeout. They may be called from any thread, but never
+    concurrently.
 
     Attributes:
-        bqual: `BranchName.pack` of this branch, unique in the transaction. `prepare` may append evidence to it, so the
-            decision's list takes it after the vote.
+        bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append
+            evidence to it, so it is read for the decision only after the vote.
 
-    A branch that runs code of the application before its vote, as an ORM does, has `needs_flush` and `flush()`, and
-    `needs_seal` and `seal()`. The methods are called in the caller's context, inside of the transaction: `flush` whenever it
-    is needed, `seal` when no branch needs a flush. A service's branch is only flushed, after each call. An error of
-    theirs aborts the transaction, and reaches the caller as it is.
+    A branch may also implement the following optional parts of the interface.
 
-    A branch whose work involves the objects of an ORM sets `is_orm` to True. `@transactional` then does not run its function
-    again by default. A branch that has `mark_as_callee()` gets that call if another application will decide the outcome.
+    A branch that runs application code before it votes, as an ORM does, provides `needs_flush` with `flush()`, and
+    `needs_seal` with `seal()`. Both methods are called in the caller's context, inside the transaction: `flush`
+    whenever it is needed, and `seal` once no branch needs flushing. A service's branch is flushed after each call, and
+    is never sealed. If either method raises an exception, the transaction is aborted and the exception reaches the
+    caller unchanged.
 
-    A branch whose driver can send without waiting may have `in_stages(method) -> Stages | None`. It does nothing yet, and
-    returns "prepare" or "commit" as `coordlib.ops.parallel.Stages`. Then one thread serves several branches at once. A
-    stage may wait only for the answer to the one before it. None: call the method itself.
+    A branch whose work involves ORM objects sets `is_orm` to True, so that `@transactional` does not retry its function
+    by default. If a branch has a `mark_as_callee()` method, it is called when another application will decide the
+    outcome.
 
-    A branch on a connection of the application may have `abandon()`, which must neither block nor raise. It is called before
-    the branch is left to the background. The application then continues, so the branch must no longer share the connection.
+    A branch whose driver can send without waiting may provide `in_stages(method) -> Stages | None`. Without doing any
+    I/O yet, this returns the "prepare" or "commit" step as `coordlib.ops.parallel.Stages`, which lets one thread drive
+    several branches at once. Each stage may wait only for the reply to the previous stage. If the result is None, the
+    ordinary method is called instead.
 
-    If its database can read from a snapshot, it must have `has_snapshot() -> bool`: whether later reads may miss what others
-    have committed by now. A lock that is taken then is a conflict. After True the branch need not be able to commit.
+    A branch that uses one of the application's connections may provide `abandon()`, which must neither block nor raise.
+    It is called before the branch is handed over to background recovery. The application continues after that, so the
+    branch must stop sharing the connection.
+
+    If the database can read from a snapshot, the branch must provide `has_snapshot() -> bool`, which returns True if
+    later reads could miss changes that other transactions have already committed. Acquiring a lock in that state counts
+    as a conflict. Once it has returned True, the branch no longer needs to be able to commit.
     """
 
     @property
@@ -179,33 +205,39 @@ class Branch(Protocol):
 
     def prepare(self) -> Vote:
         """
-        Vote. Before it returns YES, everything that commit needs is durable.
+        Prepare the branch and return its vote. Everything needed to commit must be durable before YES is returned.
 
         Raises:
             BranchFailed: The branch has rolled back.
-            Exception: The branch may be prepared. It is rolled back next.
+            Exception: The branch may or may not be prepared. `rollback` is called next.
         """
 
     def commit_one_phase(self) -> None:
         """
-        Commit without prepare.
+        Commit the branch without preparing it first.
 
         Raises:
             BranchFailed: The branch has rolled back.
-            BranchUnknown: The answer was lost. Any other exception counts as this one, so never raise after a commit.
+            BranchUnknown: The database's reply was lost. Any other exception is treated in the same way, so never raise
+                after a successful commit.
         """
 
     def commit(self) -> None:
         """
-        Commit the prepared branch. Idempotent. Called only after a vote of YES.
+        Commit the prepared branch. This is only called after a vote of YES, and may be called more than once.
 
         Raises:
-            BranchHeuristic: It was ended against the decision, or has vanished without proof.
-            Exception: The resource cannot be reached. Recovery finishes the branch.
+            BranchHeuristic: The branch has ended contrary to the decision, or has vanished with no proof of its
+                outcome.
+            Exception: The resource is unreachable. Recovery will finish the branch.
         """
 
     def rollback(self) -> None:
-        """Roll back, prepared or not. Idempotent. Raises the same errors as `commit`."""
+        """
+        Roll back the branch, whether or not it is prepared.
+
+        This may be called more than once, and raises the same errors as `commit`.
+        """
 
 
 @runtime_checkable

@@ -60,10 +60,10 @@ __all__ = [
 ]
 
 GRACE_MS: Final = 2000
-"""Time to wait for the decision's reply after the transaction's deadline, and then for the reply to RESOLVE."""
+"""How long to wait for the reply to DECIDE after the transaction's deadline, and then again for the reply to RESOLVE."""
 
 ABORT_MS: Final = 1000
-"""Time to wait for participants during an abort. A participant that misses it asks for the outcome later."""
+"""How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
 
 RETRY_SECONDS: Final = 0.05
 
@@ -71,23 +71,24 @@ Counters = dict[str, int]
 
 
 class Unfinished(NamedTuple):
-    """Work that remains when the initiator gives up. Recovery does it."""
+    """The work that is left for recovery when the initiator stops trying to finish a transaction."""
 
     gtid: bytes
-    is_committed: bool | None  # None: unknown, so ask the log
-    participants: tuple[Participant, ...]  # not finished yet
-    is_one_phase: bool = False  # only the participant itself knows the outcome, so do not ask the log
+    is_committed: bool | None  # None if the outcome is unknown and must be read from the log
+    participants: tuple[Participant, ...]  # the participants that have not finished yet
+    is_one_phase: bool = False  # the log has no record of a one-phase commit, so it must not be asked
 
 
 class CommitContext:
     """
-    The process around a commit: its clock, its counters, its background work.
+    The facilities of the current process that a commit needs: a clock, counters and background work.
 
     Attributes:
-        clock: This process's monotonic clock, in ms.
-        finish_later: Takes work that remains. Must neither block nor raise.
-        forget: Takes (gtid, bqual) of finished branches; the log forgets them soon. Must neither block nor raise.
-        counters: By name; see docs/internals/transaction-protocol.md.
+        clock: Returns the process's monotonic time in milliseconds.
+        finish_later: Queues unfinished work for recovery. Must neither block nor raise.
+        forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor
+            raise.
+        counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
     """
 
     __slots__ = ("clock", "counters", "finish_later", "forget")
@@ -112,7 +113,7 @@ class CommitContext:
 
     @contextmanager
     def timed(self, phase: str) -> Iterator[None]:
-        """Count a phase, and its duration."""
+        """Time the enclosed block, and add it to the round and duration counters of `phase`."""
         began_ms = self.clock()
         try:
             yield
@@ -149,19 +150,22 @@ def _unknown(tx: TransactionRecord, why: str, cause: BaseException | None) -> Tr
 
 def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """
-    Commit an ACTIVE transaction everywhere or nowhere.
+    Commit an ACTIVE transaction atomically on all of its participants.
 
-    When this returns, the transaction is committed for good. Each participant has also finished, unless it was unreachable
-    for `GRACE_MS`, in which case it is listed in `tx.unfinished` and recovery finishes it later.
+    When this returns, the transaction is permanently committed. Every participant has finished too, except for any that
+    were unreachable for `GRACE_MS`. Those are listed in `tx.unfinished`, and recovery finishes them later.
 
     Raises:
-        TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost", "quota",
-            "resolved" (recovery aborted it first), "doomed" or "no-quorum".
-        TransactionConflict: As above: a value that it had read was changed. Retryable.
-        TransactionOutcomeUnknown: It has committed or aborted, but no reply came in time.
-        HeuristicOutcome: It is committed, but some of its branches had been rolled back by hand, or have vanished.
-        VoteMissing: It was aborted, but a callee may have committed independently.
-        ResourceNotTwoPhase: It was aborted, because the log would have to decide and a participant cannot prepare.
+        TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost",
+            "quota", "resolved" (recovery aborted the transaction first), "doomed" or "no-quorum".
+        TransactionConflict: The transaction was aborted because a value that it had read has changed. It can be
+            retried.
+        TransactionOutcomeUnknown: The transaction has either committed or aborted, but no reply arrived in time.
+        HeuristicOutcome: The transaction is committed, but some of its branches were rolled back by hand or have
+            vanished.
+        VoteMissing: The transaction was aborted, but a callee may have committed independently.
+        ResourceNotTwoPhase: The transaction was aborted because it needs two-phase commit and a participant cannot
+            prepare.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
@@ -219,16 +223,16 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
     if tx.doomed:
         return _aborted(tx, "doomed", tx.doomed)
     if context.clock() >= tx.expires_ms:
-        return _aborted(tx, "deadline", "its timeout was over before commit")
+        return _aborted(tx, "deadline", "its timeout expired before it could commit")
     return None
 
 
 def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    Check the locks just before a commit or a decision, and pin those that the decision itself will not pin.
+    Check the transaction's locks just before it commits, and pin the locks that the decision itself will not pin.
 
     Raises:
-        TransactionAborted: A lock is lost, or could not be pinned. All branches were rolled back.
+        TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
     """
     error, branches = None, _prepared(tx)
     on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
@@ -239,7 +243,7 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     if error is not None:
         yield from abort_gen(tx, context)
         reason = "lock-lost" if isinstance(error, LockLost) else "no-quorum"
-        raise _aborted(tx, reason, f"it cannot be sure to hold its locks: {error}", error)
+        raise _aborted(tx, reason, f"it could not confirm that it still holds its locks: {error}", error)
 
 
 def _prepared(tx: TransactionRecord) -> list[BranchKey]:
@@ -247,7 +251,7 @@ def _prepared(tx: TransactionRecord) -> list[BranchKey]:
 
 
 def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Commit a transaction that has no prepared branch, so that at most its replicated changes remain."""
+    """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
     if tx.locks:
         yield from _check_locks_gen(tx, context)
     if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
@@ -282,7 +286,7 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
 def _commit_directly_gen(
     tx: TransactionRecord, participant: Participant, context: CommitContext
 ) -> OpGen[CommitResult]:
-    """Let the only participant commit in one phase."""
+    """Commit a transaction that has a single participant, in one phase if the participant is able to."""
     context.count("one_phase")
     yield from _check_locks_gen(tx, context)
     tx.become(State.ONE_PHASE)
@@ -292,7 +296,8 @@ def _commit_directly_gen(
     while (
         vote.is_uncertain and participant.is_remote and context.clock() + RETRY_SECONDS * 1000 < deadline_ms
     ):
-        # A service that gets the same call again does not commit twice. It repeats its reply.
+        # Retrying is safe, because a service answers a repeated call with its earlier reply instead of committing
+        # twice.
         yield Pause(RETRY_SECONDS)
         (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
         vote = participant.read_one_phase(outcome)
@@ -304,7 +309,7 @@ def _commit_directly_gen(
         tx.become(State.ENDED)
         return CommitResult()
     if vote.is_uncertain:
-        leave_to_recovery(tx, context)  # the branch may still have its locks
+        leave_to_recovery(tx, context)  # the branch may still hold its database locks
         raise _unknown(tx, "its only participant did not confirm the commit", vote.error)
     tx.become(State.ABORTED)
     yield from _rollback_gen(tx, context, () if participant.is_remote else tx.participants)
@@ -337,7 +342,7 @@ def _is_partial_commit(error: BaseException) -> bool:
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Decide in the log, and finish the branches. Every participant has either prepared or voted READ_ONLY."""
+    """Record the decision in the log and finish the branches, once every participant has prepared or voted READ_ONLY."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
     yield from _check_locks_gen(tx, context)
@@ -365,7 +370,11 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
 
 
 def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordError) -> OpGen[CommitResult]:
-    """Find the outcome after the reply to DECIDE was lost. RESOLVE aborts, unless DECIDE was applied before it."""
+    """
+    Determine the outcome of a transaction after the reply to DECIDE was lost.
+
+    This sends RESOLVE, which aborts the transaction unless DECIDE was applied first.
+    """
     context.count("resolved")
     context.count("log_entries")
     deadline_ms = context.clock() + GRACE_MS
@@ -385,7 +394,7 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
 
 
 def _reply_deadline_ms(tx: TransactionRecord, context: CommitContext) -> int:
-    # It is safe to wait beyond the deadline: a DECIDE that is applied after it aborts.
+    # Waiting beyond the deadline is safe, because a DECIDE that is applied too late aborts the transaction.
     return max(tx.expires_ms, context.clock()) + GRACE_MS
 
 
@@ -407,7 +416,7 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
 
 
 _REASONS: Final = {
-    "deadline": "its timeout was over",
+    "deadline": "its timeout expired",
     "lock-lost": "it lost a lock that guards it",
     "conflict": "another transaction changed a value that it had read; run it again",
     "quota": "it would exceed a replicated limit",
@@ -417,10 +426,10 @@ _REASONS: Final = {
 
 def _read_decision(tx: TransactionRecord, reply: bytes) -> CommitResult:
     """
-    Read the outcome from a reply to DECIDE or RESOLVE.
+    Update the transaction's state from a reply to DECIDE or RESOLVE, and return the result if it committed.
 
     Raises:
-        TransactionAborted, TransactionConflict, TransactionOutcomeUnknown: That is the outcome.
+        TransactionAborted, TransactionConflict, TransactionOutcomeUnknown: The reply does not report a commit.
     """
     status, reason, revision, *more = commands.decode_reply(reply)
     if status == TxStatus.COMMITTED:
@@ -439,7 +448,7 @@ def _not_decided(tx: TransactionRecord, error: CoordError) -> CoordError:
         return UsageError(f"the transaction was rolled back, because {error}", **error.details)
     if isinstance(error, PermissionDenied):
         return PermissionDenied(f"the transaction was rolled back, because {error}", **error.details)
-    return _aborted(tx, error.code, f"the cluster did not take the decision: {error}", error)
+    return _aborted(tx, error.code, f"the cluster did not accept the decision: {error}", error)
 
 
 # --- after the decision -----------------------------------------------------------------------------------
@@ -447,12 +456,12 @@ def _not_decided(tx: TransactionRecord, error: CoordError) -> CoordError:
 
 def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    Tell all prepared participants to commit.
+    Send the commit decision to all prepared participants.
 
-    When this returns, each has finished or is left to `context.finish_later`.
+    When this returns, each participant has either finished or been passed to `context.finish_later`.
 
     Raises:
-        HeuristicOutcome: Some branches had been rolled back by hand, or have vanished. All others finish.
+        HeuristicOutcome: Some branches were rolled back by hand or have vanished. The other branches still commit.
     """
     invariant(tx.state is State.COMMITTED, "cannot finish: transaction is %s", tx.state)
     waiting: list[Participant] = [participant for participant in tx.participants if participant.prepared]
@@ -466,7 +475,7 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
             if waiting:
                 yield Pause(RETRY_SECONDS)
     except CoordError:
-        pass  # this process has lost the cluster, which changes nothing about the outcome
+        pass  # this process has lost contact with the cluster, which does not affect the outcome
     except BaseException:
         context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
         raise
@@ -483,10 +492,10 @@ def abort_gen(
     tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant] = ()
 ) -> OpGen[None]:
     """
-    Roll back a transaction that is not decided. Participants that fail or are unreachable are left to recovery.
+    Roll back an undecided transaction. Participants that fail or are unreachable are left to recovery.
 
     Args:
-        ended: Participants that have ended already.
+        ended: The participants that have already ended and need no rollback.
     """
     invariant(
         tx.state in (State.ACTIVE, State.PREPARING, State.ONE_PHASE, State.DECIDING),
@@ -526,7 +535,7 @@ def _tell_gen(
     heuristics: list[tuple[bytes, Finish]],
     context: CommitContext,
 ) -> OpGen[list[Participant]]:
-    """Tell participants the outcome. Return those that have not finished."""
+    """Send the outcome to `participants`, and return the participants that have not finished yet."""
     with context.timed("apply" if commit else "rollback"):
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
@@ -542,10 +551,10 @@ def _report_heuristics_gen(
     tx: TransactionRecord, is_committed: bool, heuristics: list[tuple[bytes, Finish]], context: CommitContext
 ) -> OpGen[None]:
     """
-    Record branches that were ended by hand, if the cluster can be reached.
+    Report any branches that did not end as decided, and record them in the log if the cluster is reachable.
 
     Raises:
-        HeuristicOutcome: There are such branches.
+        HeuristicOutcome: `heuristics` is not empty.
     """
     if not heuristics:
         return
@@ -575,14 +584,19 @@ def _report_heuristics_gen(
 
 
 def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
-    """Hand the remaining work to `context.finish_later`. Does not block, and may be repeated."""
+    """
+    Pass the transaction's remaining work to `context.finish_later`.
+
+    This does not block, and is safe to call more than once.
+    """
     if tx.state in (State.ACTIVE, State.PREPARING):
         tx.become(State.ABORTED)
     elif tx.state in (State.ONE_PHASE, State.DECIDING):
         tx.become(State.UNKNOWN)
     if tx.state is State.UNKNOWN and tx.participants and not any(each.prepared for each in tx.participants):
-        # The log knows nothing of this transaction and would call it aborted for good. Roll back the local branch, which
-        # does nothing if it has committed. A service rolls back automatically when the transaction times out.
+        # The log has no record of this transaction, and would permanently declare it aborted if asked. Roll back the
+        # local branch instead, which has no effect if it has committed. A service rolls back automatically when the
+        # transaction times out.
         local = tuple(participant for participant in tx.participants if not participant.is_remote)
         context.finish_later(Unfinished(tx.gtid, False, local, is_one_phase=True))
         return

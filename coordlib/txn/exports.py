@@ -1,4 +1,4 @@
-"""A transaction that is exported with a request, such as one over HTTP: the header, the vote, and the caller's side.
+"""Exporting a transaction with a request, for example over HTTP: the header, the vote, and the caller's side.
 
 ::
 
@@ -7,11 +7,11 @@
            ──DECIDE──▶ the log
            ──COMMIT or ABORT, as to a service──▶ the process that has voted
 
-A proxy may deliver a request twice, late, or without its response. So each *execution* of a request has a random number,
-which is in the names of its branches. Such a branch commits only if the decision lists it: see `recovery.pending_gen`.
+A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random number,
+which is part of its branches' names. Such a branch commits only if the decision lists it (see `recovery.pending_gen`).
 
 Wire: a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of the sender, so
-the secret can be changed without a stop. A header's MAC also covers the name of its call. A vote's MAC also covers its header.
+the secret can be rotated without downtime. A header's MAC also covers the name of its call, and a vote's MAC its header.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ MAC_SIZE: Final = 16
 
 
 class Header(NamedTuple):
-    """What a request carries."""
+    """The description of a transaction that a caller sends along with a request."""
 
     cluster_tag: bytes
     gtid: bytes
     deadline_ms: int  # in transaction time
-    remaining_ms: int  # when it was made
-    nonce: int  # tells equal calls of one transaction apart
+    remaining_ms: int  # the time left when the header was created
+    nonce: int  # distinguishes identical calls within one transaction
 
 
 class CalleeVote(NamedTuple):
-    """What a response carries: a reply as to PREPARE, and where to send the outcome."""
+    """The vote that a callee returns with its response: a reply to PREPARE, and the address to send the outcome to."""
 
     status: int
     payload: Any
@@ -59,7 +59,12 @@ class CalleeVote(NamedTuple):
 
 
 def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> str:
-    """Encode and authenticate a message. `context` is the name of a header's call, or the header of a vote."""
+    """
+    Encode a header or a vote as text, and sign it with each of `keys`.
+
+    `context` is covered by the signature. For a header it is the name of the call, and for a vote it is the request's
+    header.
+    """
     body = encode(tuple(message))
     macs = b"".join(_mac(key, type(message), context, body) for key in keys)
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (body, macs))
@@ -67,10 +72,11 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> 
 
 def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[Any]:
     """
-    Return the fields of a sealed message. Nothing is decoded before it is authenticated.
+    Verify a message that was produced by `seal`, and return its fields. Nothing is decoded until it has been
+    authenticated.
 
     Raises:
-        AuthenticationError: It was not sealed for this context with one of the keys.
+        AuthenticationError: The message was not signed for this `context` with any of `keys`.
     """
     try:
         body, macs = (
@@ -103,19 +109,23 @@ _NOTHING: Final = Do(lambda: None, _nothing)
 
 
 class Callee(RemoteParticipant):
-    """One exported call, as a participant. It takes part from its export on, so a lost vote aborts the transaction."""
+    """
+    The participant that represents one exported call, such as an HTTP request, on the caller's side.
+
+    It joins the transaction as soon as the call is exported, so that the transaction aborts if the vote is lost.
+    """
 
     def __init__(self, name: str, gtid: bytes) -> None:
         super().__init__("", 0, gtid, 0, 0)
-        self.label = f"the callee of {name.partition('?')[0]}"  # the query of a URL may have secrets
+        self.label = f"the callee of {name.partition('?')[0]}"  # a URL's query may contain secrets
         self.vote: PrepareResult | None = None
-        self._is_told = False  # by a message: the last step of `finish` has a reply to read
+        self._is_told = False  # True if the last `finish` sent a message, so that there is a reply to read
 
     def __repr__(self) -> str:
         return f"<{self.label}>"
 
     def take(self, vote: CalleeVote) -> PrepareResult:
-        """Note its vote, and return it."""
+        """Record the vote that arrived with the callee's response, and return it as a `PrepareResult`."""
         self.target, self._call = vote.session, self._call._replace(branch_number=vote.execution)
         self._was_asked_to_prepare = True
         self.vote = super().read_vote(Success(ServiceReply(vote.status, vote.payload).encode()))
@@ -131,7 +141,8 @@ class Callee(RemoteParticipant):
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         if self.vote is None:
-            # It may have prepared, and cannot be told. With the abort in the log it need not wait for the deadline.
+            # The callee may have prepared, but we have no address for it. Recording the abort in the log saves it from
+            # waiting until the deadline.
             body = Transactions.resolve.encode(self._call.gtid)
             return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
         self._is_told = bool(self.prepared)
@@ -142,7 +153,7 @@ class Callee(RemoteParticipant):
 
 
 class _Listeners:
-    """The resource of all `Listener` branches. It stores nothing."""
+    """The placeholder resource that all `Listener` branches belong to. It stores nothing."""
 
     name = "coordlib.listeners"
     tag = resource_tag(name)
@@ -161,8 +172,8 @@ class Listener:
     """
     An empty branch that votes YES, so that a callee with hooks or locks receives the outcome even if it wrote nothing.
 
-    It exists only in the callee's memory. Its bqual contains the callee's session, and once that has ended any process may
-    make the log forget it: see `recovery.sweep_gen`.
+    The branch exists only in the callee's memory. Its bqual contains the callee's session, and once that session has
+    ended, any process may remove the branch from the log (see `recovery.sweep_gen`).
     """
 
     resource = LISTENERS
@@ -180,6 +191,6 @@ class Listener:
         return Vote.YES
 
     def commit(self) -> None:
-        """There is nothing to finish."""
+        """Do nothing, because a listener has no changes to commit or roll back."""
 
     commit_one_phase = rollback = commit

@@ -1,8 +1,9 @@
 """
-What locks, hooks and commits need from a framework that gives each thread a database connection of its own, as Django does.
+The interface to frameworks, such as Django, that give each thread its own database connection.
 
-Such connections are global to the process, and so is the list of frameworks. A resource adds itself when it is registered,
-which keeps the rest of coordlib from importing any framework.
+Locks, hooks and commits have to take these connections into account. The connections are global to the process, so the
+list of frameworks is global too. A resource adds itself to the list when it is registered, which saves the rest of
+coordlib from importing any framework.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ __all__ = ["Framework", "frameworks"]
 
 class Framework(Protocol):
     def explain_early_release(self) -> str:
-        """If a lock that the caller released now would pass on before the framework commits, say so. Otherwise return ""."""
+        """Return an explanation if a lock released now would be freed before the framework commits, or "" otherwise."""
 
     def explain_rollback(self) -> str:
-        """If the framework has marked the caller's request for rollback outside of any branch, say so. Otherwise return ""."""
+        """Return an explanation if the framework has marked the current request for rollback outside any branch, or ""."""
 
     def release_thread(self) -> None:
-        """Close the connection of a thread that has run a hook, because no request will end there."""
+        """Close the current thread's connection after it has run a hook, because no end of a request will close it."""
 
 
 frameworks: Final[list[Framework]] = []

@@ -1,4 +1,4 @@
-"""Names of transactions (gtid) and branches (bqual), as bytes and as databases write them.
+"""The names of transactions (gtid) and branches (bqual), in binary form and in the text forms that databases use.
 
 A gtid has 16 bytes, big-endian. Gtids sort by the time at which they were minted:
 
@@ -25,7 +25,7 @@ offset  size  field
 then    1-16  evidence: helps the resource tell how the branch ended
 ======  ====  ==========================================================
 
-Disk: databases keep these names. After a change of this format, prepared branches are not found any more.
+Disk: databases store these names, so changing the format would prevent recovery from finding existing prepared branches.
 """
 
 from __future__ import annotations
@@ -61,18 +61,18 @@ __all__ = [
 ]
 
 FORMAT_ID: Final = 0x434F5244
-"""The format id of our XA names: "CORD"."""
+"""The format id in coordlib's XA transaction names, which is "CORD" in ASCII."""
 
 GTID_SIZE: Final = 16
 TAG_SIZE: Final = 5
 NODE_TAG_SIZE: Final = 2
 
 EVIDENCE: Final = 1
-"""Flag of a bqual: evidence follows. With it the resource can tell how a vanished branch ended."""
+"""The bqual flag for appended evidence, which the resource uses to determine how a vanished branch ended."""
 EVIDENCE_SIZE_MAX: Final = 16
 
 EXECUTION: Final = 2
-"""Flag of a bqual: the initiator may never hear of this branch, so it commits only if the decision lists it."""
+"""The bqual flag for a branch that the initiator may be unaware of. It commits only if the decision lists it."""
 
 _COUNTER_MAX = 0xFFFF
 _MINT_MAX = (1 << 48) - 1
@@ -84,17 +84,17 @@ def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
 
 
 def mint_ms_of(gtid: bytes) -> int:
-    """Mint time in transaction time, as the initiator estimated it."""
+    """Return the time at which `gtid` was created, in milliseconds of transaction time as estimated by the initiator."""
     return int.from_bytes(gtid[:6], "big")
 
 
 def text_of(gtid: bytes) -> str:
-    """The gtid as people, logs and the command line write it: 32 hexadecimal digits."""
+    """Format a gtid as 32 hexadecimal digits, the form used in logs and on the command line."""
     return gtid.hex()
 
 
 class GtidMinter:
-    """Mints gtids in rising order. Not thread-safe."""
+    """A generator of global transaction ids (gtids) in increasing order. Not thread-safe."""
 
     __slots__ = ("_counter", "_mint_ms")
 
@@ -103,7 +103,7 @@ class GtidMinter:
         self._counter = 0
 
     def mint(self, now_ms: int, session: int) -> bytes:
-        """Return a gtid that is new for this session, even if the estimate of transaction time goes backwards."""
+        """Return a new gtid for `session`. The result is unique even if `now_ms`, which is an estimate, moves backwards."""
         if now_ms > self._mint_ms:
             self._mint_ms, self._counter = now_ms, 0
         elif self._counter < _COUNTER_MAX:
@@ -119,29 +119,33 @@ def _tag(kind: str, name: str, size: int) -> bytes:
 
 
 def cluster_tag(uuid: bytes) -> bytes:
-    """5 bytes for a cluster. They tell its branches from another cluster's in a shared database. A restore keeps them."""
+    """
+    Return the 5-byte tag that distinguishes this cluster's branches from those of other clusters in a shared database.
+
+    The tag stays the same when the cluster is restored from a backup.
+    """
     return hashlib.sha256(b"coordlib cluster\0" + origin_of(uuid)).digest()[:TAG_SIZE]
 
 
 def resource_tag(name: str) -> bytes:
-    """5 bytes for a resource's name."""
+    """Return the 5-byte hash that identifies the resource called `name` in branch names."""
     return _tag("resource", name, TAG_SIZE)
 
 
 def node_tag(name: str) -> bytes:
-    """2 bytes for a node's name. They only tell branches of one transaction apart."""
+    """Return a 2-byte hash of a node's name, which serves only to distinguish the branches of a single transaction."""
     return _tag("node", name, NODE_TAG_SIZE)
 
 
 class BranchName(NamedTuple):
-    """The fields of a bqual."""
+    """The fields of a branch qualifier (bqual), which identifies a branch within its transaction."""
 
     resource_tag: bytes
     node_tag: bytes
     number: int
     evidence: bytes = b""  # appended by `prepare`
-    execution: int = 0  # random, if the initiator has not named this branch
-    deadline_ms: int = 0  # with an execution
+    execution: int = 0  # a random number if the initiator did not name this branch
+    deadline_ms: int = 0  # only set together with `execution`
 
     @property
     def flags(self) -> int:
@@ -155,7 +159,7 @@ class BranchName(NamedTuple):
 
     @classmethod
     def unpack(cls, bqual: bytes) -> BranchName | None:
-        """Parse a bqual; None if it is not ours."""
+        """Parse a bqual. Return None if it is not in coordlib's format."""
         if len(bqual) < 9:
             return None
         head = bqual[:5], bqual[5:7], bqual[7]
@@ -179,21 +183,25 @@ def _data(text: str) -> bytes | None:
         data = base64.b32hexdecode(text + "=" * (-len(text) % 8))
     except (binascii.Error, ValueError):
         return None
-    return data if _text(data) == text else None  # only the canonical text is ours
+    return data if _text(data) == text else None  # coordlib only writes the canonical encoding
 
 
 def gtrid_of(cluster: bytes, gtid: bytes) -> str:
-    """XA's global transaction id: 34 characters of [0-9A-V]; `cluster` is a `cluster_tag`."""
+    """
+    Return the XA global transaction id for `gtid`, as 34 characters from [0-9A-V].
+
+    `cluster` is the result of `cluster_tag`.
+    """
     return _text(cluster + gtid)
 
 
 def bqual_text(bqual: bytes) -> str:
-    """XA's branch qualifier: 15 to 63 characters of [0-9A-V]."""
+    """Encode `bqual` as an XA branch qualifier of 15 to 63 characters from [0-9A-V]."""
     return _text(bqual)
 
 
 def parse_gtrid(cluster: bytes, text: str) -> bytes | None:
-    """Parse a global transaction id of this cluster; None if it is not ours."""
+    """Extract the gtid from an XA global transaction id. Return None if the id does not belong to this cluster."""
     data = _data(text)
     if data is None or len(data) != TAG_SIZE + GTID_SIZE or data[:TAG_SIZE] != cluster:
         return None
@@ -201,19 +209,23 @@ def parse_gtrid(cluster: bytes, text: str) -> bytes | None:
 
 
 def parse_bqual(text: str) -> bytes | None:
-    """Parse a branch qualifier; None if it is not ours."""
+    """Decode an XA branch qualifier. Return None if it is not in coordlib's format."""
     data = _data(text)
     return data if data is not None and BranchName.unpack(data) is not None else None
 
 
 def postgresql_gid(cluster: bytes, gtid: bytes, bqual: bytes) -> str:
-    """The name of a prepared transaction, below 200 bytes. psycopg's Xid and pgjdbc use the same format."""
+    """
+    Return the name to use for a branch in PostgreSQL's PREPARE TRANSACTION.
+
+    The name is shorter than 200 bytes, and has the same format as psycopg's `Xid` and pgjdbc.
+    """
     gtrid = base64.b64encode(gtrid_of(cluster, gtid).encode()).decode()
     return f"{FORMAT_ID}_{gtrid}_{base64.b64encode(bqual_text(bqual).encode()).decode()}"
 
 
 def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None:
-    """Parse the name of a prepared transaction into (gtid, bqual); None if it is not ours."""
+    """Parse the name of a PostgreSQL prepared transaction into (gtid, bqual). Return None if it is not this cluster's."""
     parts = gid.split("_")
     if len(parts) != 3 or parts[0] != str(FORMAT_ID):
         return None

@@ -1,4 +1,4 @@
-"""The journal of services that have no database of their own.
+"""The journal for services that have no database of their own.
 
 Such a service returns a *redo* when it votes: the bytes that it needs to commit or abort. The journal keeps the redo from
 the vote until the service has finished. It is a resource like a database, so recovery finds prepared branches in it. ::
@@ -6,10 +6,10 @@ the vote until the service has finished. It is a resource like a database, so re
     record: PREPARED ──▶ COMMITTED ──handler.commit(redo) done──▶ removed
                    └──▶ ABORTED ────handler.abort(redo) done──▶ removed
 
-The outcome is durable before the handler gets it, and the record is removed after the handler has returned. A crash in
-between runs the handler again, so `commit` and `abort` of a handler must be idempotent.
+The outcome is durable before the handler receives it, and the record is removed after the handler has returned. After a crash
+between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
 
-Disk: ``participants.db`` is a `Database`. The key `id` has a random number, which is part of the branches' names. Each other
+Disk: ``participants.db`` is a `Database`. The key `id` holds a random number, which is part of the branches' names. Each other
 key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
 """
 
@@ -42,7 +42,7 @@ log = logging.getLogger("coordlib")
 
 
 class JournalState:
-    """States of a record. Disk: the numbers are in the file."""
+    """The states of a journal record. Disk: these numbers are stored in the journal file."""
 
     PREPARED = 0
     COMMITTED = 1
@@ -50,7 +50,11 @@ class JournalState:
 
 
 class JournalRecord(NamedTuple):
-    """A prepared or decided branch. Its transaction cannot commit after `deadline_ms`, in transaction time."""
+    """
+    The journal's record of a prepared or decided branch.
+
+    The transaction cannot commit after `deadline_ms`, which is in transaction time.
+    """
 
     service: str
     gtid: bytes
@@ -62,11 +66,13 @@ class JournalRecord(NamedTuple):
 
 class MemoryJournal:
     """
-    Records by (gtid, bqual). Thread-safe. This one is for `coordlib.local()` and the simulator: `SqliteJournal` adds a file.
+    A thread-safe, in-memory store of journal records, keyed by (gtid, bqual).
+
+    It is used by `coordlib.local()` and the simulator. The subclass `SqliteJournal` also writes the records to a file.
 
     Attributes:
-        id: Unique and constant, at most 16 bytes. If it is empty, the journal does not know its own branches in the log:
-            a finished branch stays pending there if its initiator dies before it reports it.
+        id: A unique, constant identifier of at most 16 bytes. If it is empty, the journal cannot recognise its own
+            branches in the log, so a finished branch stays pending there if its initiator dies before reporting it.
     """
 
     def __init__(self, id: bytes = b"") -> None:
@@ -75,18 +81,20 @@ class MemoryJournal:
 
     def add(self, record: JournalRecord) -> None:
         """
+        Store a new record.
+
         Raises:
-            StorageFailed: The record may be written or not. The branch must not vote YES.
+            StorageFailed: The record may or may not have been written. The branch must not vote YES.
         """
         self._store((record.gtid, record.bqual), record)
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
-        """Record the outcome. Does nothing without a record."""
+        """Record the outcome of a branch. Do nothing if the journal has no record of the branch."""
         if (record := self.get(gtid, bqual)) is not None:
             self._store((gtid, bqual), record._replace(state=state))
 
     def remove(self, gtid: bytes, bqual: bytes) -> None:
-        """Remove a record after the handler has finished."""
+        """Remove a branch's record once the handler has committed or aborted it."""
         self._store((gtid, bqual), None)
 
     def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
@@ -100,7 +108,7 @@ class MemoryJournal:
 
     def records(self, service: str) -> list[JournalRecord]:
         """Return all records of a service, sorted by (gtid, bqual)."""
-        records = self._records.copy().values()  # other threads may change them meanwhile
+        records = self._records.copy().values()  # other threads may change the records while we iterate
         return sorted(record for record in records if record.service == service)
 
     def close(self) -> None:
@@ -117,14 +125,15 @@ _REMEDY: Final = (
 
 class SqliteJournal(MemoryJournal):
     """
-    A journal in a file on a local disk. Only one process at a time can open it: two would both run the handlers.
+    A journal that is stored in a file on a local disk.
 
-    A change is durable when its method returns. The records are checked when it is opened, and are read from memory
-    afterwards.
+    Only one process can have the file open at a time, because otherwise both processes would run the handlers. Each
+    change is durable by the time its method returns. The records are verified when the file is opened, and are served
+    from memory after that.
 
     Raises:
         StorageFailed: The file cannot be opened, or another process has it open.
-        StorageCorrupt: The file is damaged, or is not a journal of this format.
+        StorageCorrupt: The file is damaged, or is not a journal in this format.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
@@ -166,48 +175,55 @@ class SqliteJournal(MemoryJournal):
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise StorageFailed(f"the journal {self.path} is closed, and another process may have it now")
+            raise StorageFailed(
+                f"the journal {self.path} is closed, and another process may have opened it since"
+            )
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the journal file. It is safe to call this more than once."""
         with self._lock:
             self._is_closed = True
             self._database.close()
 
 
 class BranchBusy(Exception):
-    """The handler is finishing this branch on another thread. Try again later."""
+    """Raised when another thread is already running the handler for this branch. Try again later."""
 
 
 class Handler(Protocol):
     """
-    The end of a transaction in a service without a database.
+    The callbacks through which a service without a database takes part in two-phase commit.
 
-    All methods may block. They run on any thread, several at the same time, but one at a time for each transaction.
+    All methods may block. They may run concurrently on any thread, but never concurrently for the same transaction.
     """
 
     def prepare(self, work: object) -> bytes | None:
         """
-        Reserve the transaction's changes, and return a redo: the bytes that commit and abort need.
+        Reserve the transaction's changes, and return the *redo*: the bytes that are later passed to `commit` or
+        `abort`.
 
-        Return None if nothing was changed.
+        Return None if the transaction changed nothing.
 
         Raises:
-            Exception: The service votes NO. Nothing must stay reserved.
+            Exception: The service votes NO. The method must not leave anything reserved.
         """
 
     def restore(self, redo: bytes) -> None:
-        """Reserve the changes again after a restart, before the first call. The outcome comes later."""
+        """
+        Reserve the changes described by `redo` again after a restart.
+
+        This runs before the service accepts its first call. `commit` or `abort` follows once the outcome is known.
+        """
 
     def commit(self, redo: bytes) -> None:
-        """Make the reserved changes. Idempotent: it may run again, also after a restart."""
+        """Apply the reserved changes. This must be idempotent, because it may be called again, even after a restart."""
 
     def abort(self, redo: bytes) -> None:
-        """Release the reserved changes. Idempotent."""
+        """Discard the reserved changes. This must be idempotent, because it may be called again."""
 
 
 class JournalResource:
-    """The journal of one service, as a `Resource` for recovery."""
+    """An adapter that presents one service's journal to recovery as a `Resource`."""
 
     def __init__(self, service: str, journal: MemoryJournal, handler: Handler) -> None:
         self.name = f"service:{service}"
@@ -220,10 +236,12 @@ class JournalResource:
 
     def start(self) -> None:
         """
-        Finish decided branches, and reserve undecided ones again. Call this before the service takes calls.
+        Finish the decided branches in the journal, and restore the reservations of the undecided branches.
+
+        Call this before the service accepts any calls.
 
         Raises:
-            Exception: From the handler or the journal. The service must not start.
+            Exception: The handler or the journal failed. The service must not start.
         """
         for record in self.journal.records(self.service):
             if record.state == JournalState.PREPARED:
@@ -233,10 +251,10 @@ class JournalResource:
 
     def deliver_outcomes(self) -> None:
         """
-        Finish decided branches on which the handler failed before.
+        Retry the decided branches whose handler failed on an earlier attempt.
 
         Raises:
-            Exception: From the handler or the journal.
+            Exception: The handler or the journal failed.
         """
         for record in self.journal.records(self.service):
             if record.state != JournalState.PREPARED and (record.gtid, record.bqual) not in self._delivering:
@@ -244,21 +262,22 @@ class JournalResource:
 
     def deliver_outcome(self, record: JournalRecord) -> None:
         """
-        Give a recorded outcome to the handler, then remove the record.
+        Call the handler's `commit` or `abort` for a decided record, and then remove the record.
 
         Raises:
-            BranchBusy: The handler is finishing this branch on another thread.
-            Exception: From the handler or the journal. The record stays; try again later.
+            BranchBusy: Another thread is already running the handler for this branch.
+            Exception: The handler or the journal failed. The record is kept, so that the call can be retried.
         """
         key = record.gtid, record.bqual
         with self._lock:
             if key in self._delivering:
-                # Idempotent handlers may still check and then act, so two of them at once could do the change twice.
+                # Even an idempotent handler may check and then act, so two concurrent calls could apply the change
+                # twice.
                 raise BranchBusy(f"service {self.service!r} is finishing this branch on another thread")
             self._delivering.add(key)
         try:
             if self.journal.get(*key) is None:
-                return  # another thread has finished it meanwhile
+                return  # another thread has finished the branch in the meantime
             if record.state == JournalState.COMMITTED:
                 self.handler.commit(record.redo)
             else:
@@ -266,7 +285,8 @@ class JournalResource:
             self.journal.remove(*key)
         except Exception:
             log.exception(
-                "service %r could not finish a decided transaction; commit() or abort() is called again later",
+                "service %r could not finish a decided transaction; its commit() or abort() will be "
+                "called again later",
                 self.service,
                 extra={"event": "service.finish-failed"},
             )
@@ -276,7 +296,7 @@ class JournalResource:
                 self._delivering.discard(key)
 
     def holds(self, bqual: bytes) -> bool:
-        """Whether the branch was prepared in this journal."""
+        """Return True if the branch named `bqual` was prepared in this journal."""
         name = BranchName.unpack(bqual)
         return name is not None and name.evidence == self.journal.id != b""
 
@@ -288,7 +308,10 @@ class JournalResource:
         ]
 
     def deadline_ms(self, gtid: bytes, bqual: bytes) -> int | None:
-        """Deadline of a prepared branch, in transaction time."""
+        """
+        Return the deadline of a prepared branch in transaction time, or None if the journal has no record of the
+        branch.
+        """
         record = self.journal.get(gtid, bqual)
         return None if record is None else record.deadline_ms
 
@@ -306,7 +329,7 @@ class JournalResource:
 
 
 class JournalBranch:
-    """One transaction's work in a service without a database. `work` is passed to `Handler.prepare`."""
+    """The branch of a transaction in a service that has no database. `work` is passed to `Handler.prepare`."""
 
     def __init__(
         self, resource: JournalResource, gtid: bytes, bqual: bytes, deadline_ms: int, work: object
@@ -317,7 +340,7 @@ class JournalBranch:
         self._gtid = gtid
         self._deadline_ms = deadline_ms
         self._work = work
-        self._reserved: bytes | None = None  # redo of changes that are still reserved
+        self._reserved: bytes | None = None  # the redo of the changes that are still reserved
 
     def prepare(self) -> Vote:
         try:
@@ -350,7 +373,7 @@ class JournalBranch:
         if self.prepare() is Vote.READ_ONLY:
             return
         self._journal.decide(self._gtid, self.bqual, JournalState.COMMITTED)
-        with suppress(Exception):  # the branch is committed for good; the handler is called again later
+        with suppress(Exception):  # the commit is already durable, and the handler will be retried later
             self.commit()
 
     def commit(self) -> None:
@@ -362,7 +385,7 @@ class JournalBranch:
     def _end(self, commit: bool) -> None:
         branch = PreparedBranch(self._gtid, self.bqual, "")
         if not commit and self._journal.get(self._gtid, self.bqual) is None:
-            # No record: it never prepared, the journal failed to write it, or it has ended.
+            # There is no record because the branch never prepared, the journal failed to write it, or it has ended.
             redo, self._reserved = self._reserved, None
             if redo is not None:
                 self.resource.handler.abort(redo)
@@ -371,5 +394,6 @@ class JournalBranch:
         self._reserved = None
         if finish not in (Finish.DONE, Finish.ALREADY):
             raise BranchHeuristic(
-                finish, f"service {self.resource.service!r} has ended this branch the other way before"
+                finish,
+                f"service {self.resource.service!r} has already finished this branch with the opposite outcome",
             )

@@ -1,7 +1,7 @@
 """
-The locks of a transaction, as its commit sees them.
+Checking and pinning a transaction's locks during its commit.
 
-A transaction commits only while it holds its locks, and they pass on only when all its branches have finished.
+A transaction commits only while it holds its locks, and they pass to another holder only when all its branches have finished.
 
 * If the lock's shard makes the decision, the decision itself checks the lock as a guard, and pins it.
 * If another shard makes it, or a service holds the lock, `pin_gen` checks and pins the lock once the branches have prepared.
@@ -9,7 +9,7 @@ A transaction commits only while it holds its locks, and they pass on only when 
 * If no branch has prepared, as in a direct commit, there is nothing to wait for and so no pin. Unless a decision on its shard
   checks the lock, only the holder's clock does.
 
-`machine.locks` explains pins. What must not live here: which locks a transaction has (`api.transactions.locks`).
+`machine.locks` explains pins. Tracking which locks a transaction holds is the job of `api.transactions.locks`.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ __all__ = ["HeldLock", "ServiceLocks", "loss_of", "pin_gen", "unpin_gen"]
 
 class HeldLock(NamedTuple):
     """
-    A lock that a transaction relies on.
+    A lock that a transaction must still hold when it commits.
 
     Attributes:
-        ensure_held: Raises `LockLost` unless the lock is held, by the holder's own clock.
-        guard: Its name and token. None: it is a lock of another cluster.
-        shard: The index of its shard. None: the one that has the transaction's maps.
+        ensure_held: Raises `LockLost` unless the lock is still held according to the holder's own clock.
+        guard: The lock's name and fencing token, or None if the lock belongs to another cluster.
+        shard: The index of the lock's shard, or None if that is the shard that holds the transaction's maps.
     """
 
     ensure_held: Callable[[], None]
@@ -43,16 +43,16 @@ class HeldLock(NamedTuple):
 
 
 class ServiceLocks(Protocol):
-    """The locks that a service has taken in another application's transaction."""
+    """The locks that a service has acquired while taking part in another application's transaction."""
 
     def held(self) -> list[HeldLock]: ...
 
     def abandon(self) -> None:
-        """Release them. Neither blocks nor raises."""
+        """Release all of the locks without blocking or raising an exception."""
 
 
 def loss_of(locks: Sequence[HeldLock]) -> CoordError | None:
-    """Why one of these locks may no longer be held. None if all are."""
+    """Return the error for the first of `locks` that may no longer be held, or None if all of them are held."""
     try:
         for lock in locks:
             lock.ensure_held()
@@ -64,7 +64,11 @@ def loss_of(locks: Sequence[HeldLock]) -> CoordError | None:
 def pin_gen(
     gtid: bytes, branches: Sequence[BranchKey], locks: Sequence[HeldLock], deadline_ms: int
 ) -> OpGen[Exception | None]:
-    """Let prepared branches pin these locks. Returns the error if that has failed, or may have."""
+    """
+    Pin `locks` so that they cannot pass to another holder until the prepared `branches` have finished.
+
+    Return None on success, or the error if a request failed or may have failed.
+    """
     by_shard: dict[int | None, list[tuple[bytes, int]]] = {}
     for lock in locks:
         if lock.guard is not None:
@@ -82,7 +86,11 @@ def unpin_gen(
     deadline_ms: int,
     forget_later: Callable[[Sequence[tuple[bytes, bytes]]], None],
 ) -> OpGen[None]:
-    """Tell the log now that branches (gtid, bqual) have finished, because locks wait for them. If that fails, later."""
+    """
+    Report finished (gtid, bqual) branches to the log immediately, so that the locks pinned by them are freed.
+
+    If the request fails, the branches are passed to `forget_later`.
+    """
     request = Request(RequestKind.COMMAND, Transactions.forget.encode(branches), deadline_ms, to=ALL_HIGHEST)
     is_told = False
     try:

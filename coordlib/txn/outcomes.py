@@ -1,12 +1,14 @@
 """
-The outcomes of transactions in a cluster with shards. To `coordlib.txn`, all shards look like one log.
+Transaction outcomes in a sharded cluster. This module makes all shards appear as one log to the rest of `coordlib.txn`.
 
-The shard of a transaction's maps decides it, because the decision carries their writes. Databases get the gtid before that
-shard is known, so the gtid cannot name it. Hence a question about an outcome goes to all shards. This module
-has the destinations of such requests: see `Request.to`.
+A transaction is decided by the shard that holds its maps, because the decision carries the writes to those maps.
+Databases receive the gtid before that shard is known, so the gtid cannot identify it. A query for an outcome therefore
+goes to all shards. This module defines the destinations of such requests (see `Request.to`), and how their replies are
+merged.
 
-Invariant: a transaction has one outcome. Why: DECIDE goes to one shard only. The transaction counts as committed if any shard
-has committed it. It counts as aborted only if DECIDE has failed, or if every shard has aborted it, the deciding one too.
+Invariant: a transaction has exactly one outcome, because DECIDE is sent to only one shard. The transaction counts as
+committed if any shard has committed it. It counts as aborted only if DECIDE has failed, or if every shard, including
+the deciding shard, has aborted it.
 """
 
 from __future__ import annotations
@@ -22,16 +24,17 @@ Replies = list[list[Any]]
 
 
 def _weight(outcome: list[Any]) -> int:
-    """Of the outcomes of a transaction in all shards, the one with the highest weight is true."""
+    """Rank one shard's report of a transaction's outcome. The report with the highest rank is the true outcome."""
     status, reason, revision, *_ = outcome
     if status == TxStatus.ABORTED:
-        return 3 if revision and reason != "resolved" else 0  # 3: DECIDE has failed here
+        return 3 if revision and reason != "resolved" else 0  # 3 means that DECIDE failed on this shard
     return {TxStatus.UNKNOWN: 1, TxStatus.NONE: 2, TxStatus.COMMITTED: 4}[status]
 
 
 def _outcome(replies: Replies) -> list[Any]:
     outcome = max(replies, key=_weight)
-    outcome[3:4] = replies[0][3:4]  # whether the initiator lives: the gtid has its session of shard 0
+    # Only shard 0 can say if the initiator is alive: the gtid names its session there.
+    outcome[3:4] = replies[0][3:4]
     return outcome
 
 
@@ -44,23 +47,24 @@ def _clocks(replies: Replies) -> list[Any]:
 
 
 def _listing(replies: Replies) -> list[Any]:
-    ends = [rows[-1][0] for rows, is_more in replies if is_more]  # the next page begins after the first one
+    # The next page starts after the lowest of these.
+    ends = [rows[-1][0] for rows, is_more in replies if is_more]
     found = [row for rows, _ in replies for row in rows if not ends or row[0] <= min(ends)]
     found.sort(key=lambda row: (row[0], _weight(row[1:])))
     return [list({row[0]: row for row in found}.values()), bool(ends)]
 
 
 ALL_OUTCOMES: Final = AllShards(_outcome, is_final=lambda reply: reply[0] == TxStatus.COMMITTED)
-"""For `Transactions.state` and `resolve`."""
+"""The destination for `Transactions.state` and `resolve`, which merges the replies into the true outcome."""
 
 ALL_CLOCKS: Final = AllShards(_clocks)
-"""For `Transactions.clock`: as `ALL_HIGHEST`. With several shards, the time of the slowest one follows."""
+"""The destination for `Transactions.clock`. It works like `ALL_HIGHEST`, but appends the slowest of several shards' times."""
 
 ALL_HIGHEST: Final = AllShards(_highest)
-"""For `Transactions.clock`, `catch_up`, `forget` and `heuristic`."""
+"""The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes the maximum of each field."""
 
 ALL_JOINED: Final = AllShards(lambda replies: [[row for (rows,) in replies for row in rows]])
-"""For `Locks.pinning`."""
+"""The destination for `Locks.pinning`, which concatenates the rows of all shards."""
 
 ALL_LISTED: Final = AllShards(_listing)
-"""For `Transactions.listing`."""
+"""The destination for `Transactions.listing`, which merges the pages of all shards into one."""

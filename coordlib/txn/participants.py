@@ -1,7 +1,9 @@
-"""Participants of a transaction, as commit sees them.
+"""
+The interface between the commit protocol and the participants of a transaction.
 
-Each phase is one request or one piece of I/O, and a method that reads its result. A database branch of this process is a
-`LocalParticipant`. A service in another process is a `coordlib.txn.service.RemoteParticipant`.
+For each phase, a participant has one method that returns a request or an I/O step, and another that interprets the
+result. A database branch in this process is a `LocalParticipant`, and a service in another process is a
+`coordlib.txn.service.RemoteParticipant`.
 """
 
 from __future__ import annotations
@@ -37,24 +39,25 @@ __all__ = [
 P = TypeVar("P", bound="Participant")
 
 BranchKey = tuple[str, str, bytes]
-"""(resource, node, bqual) of a prepared branch, as the decision lists it."""
+"""The (resource, node, bqual) triple under which the decision lists a prepared branch."""
 
 
 class PrepareResult(NamedTuple):
     """
-    The answer to `prepare` or `commit_one_phase`.
+    A participant's answer to `prepare` or `commit_one_phase`.
 
-    Without an error the participant has prepared the branches in `prepared`. If there are none, it has ended: it read
-    only, or it committed in one phase.
+    If there is no error, the participant has prepared the branches in `prepared`. An empty `prepared` means that the
+    participant has already ended, because it was read-only or committed in one phase.
     """
 
     prepared: tuple[BranchKey, ...] = ()
     error: Exception | None = None
-    is_uncertain: bool = False  # with an error: it may be prepared or committed; otherwise it has rolled back
+    # After an error: True if it may have prepared or committed, False if it rolled back.
+    is_uncertain: bool = False
 
 
 class FinishResult(NamedTuple):
-    """The answer to `finish`."""
+    """A participant's answer to a request to commit or roll back."""
 
     is_done: bool  # no branch is left to finish
     heuristics: tuple[tuple[bytes, Finish], ...] = ()  # (bqual, how) of branches that were ended by hand
@@ -71,7 +74,7 @@ class Participant(Protocol):
 
     @property
     def label(self) -> str:
-        """A description for messages, such as "resource 'orders'"."""
+        """A description of the participant for use in messages, such as "resource 'orders'"."""
 
     @property
     def is_remote(self) -> bool: ...
@@ -110,7 +113,11 @@ def check_all_can_prepare(participants: Sequence[Participant]) -> None:
 
 
 def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | None:
-    """The next step that a branch needs before its vote. `steps` are "flush" and "seal": see `Branch`."""
+    """
+    Return the next step that must run before the participants can vote, or None if there is none.
+
+    `steps` lists the kinds of step to consider, in order of priority: "flush", "seal" or both (see `Branch`).
+    """
     for step in steps:
         for participant in participants:
             if isinstance(participant, LocalParticipant) and getattr(
@@ -121,7 +128,7 @@ def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | N
 
 
 def abandon_branches(participants: Sequence[Participant]) -> None:
-    """Hand these over to the background, because the application continues. See `abandon` of `Branch`."""
+    """Detach the local branches from the application's connections, so that they can be finished in the background."""
     for participant in participants:
         if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "abandon"):
             participant.branch.abandon()
@@ -131,9 +138,10 @@ def finish_all_gen(
     participants: Sequence[P], commit: bool, deadline_ms: int
 ) -> OpGen[tuple[list[P], list[bytes], list[tuple[bytes, Finish]]]]:
     """
-    Tell participants the outcome, all at once.
+    Ask all `participants` to commit or roll back, in parallel.
 
-    Returns those that have not finished, the bquals that the log may forget, and (bqual, how) of branches ended by hand.
+    Return three lists: the participants that have not finished, the bquals that the log may forget, and a (bqual,
+    `Finish`) pair for each branch that did not end as decided.
     """
     request = Together([participant.finish(commit, deadline_ms) for participant in participants])
     outcomes: list[StepResult] = yield request
@@ -151,10 +159,10 @@ def finish_all_gen(
 
 def finished_branches(participant: Participant, result: FinishResult) -> tuple[bytes, ...]:
     """
-    Return the bquals that the log may forget after a commit.
+    Return the bquals of a participant's finished branches, which the log may forget after a commit.
 
-    If a participant finished before, and that answer was lost, its second answer lists no branches. So all that it had
-    prepared are taken.
+    If the participant had already finished but its reply was lost, its second reply lists no branches. For a
+    participant that is done, the result is therefore based on the branches that it had prepared.
     """
     if not result.is_done:
         return result.finished
@@ -163,7 +171,7 @@ def finished_branches(participant: Participant, result: FinishResult) -> tuple[b
 
 
 class LocalParticipant:
-    """A branch in this process."""
+    """A transaction participant that wraps a branch in this process."""
 
     __slots__ = ("_was_asked_to_prepare", "branch", "node", "prepared")
 
@@ -198,7 +206,8 @@ class LocalParticipant:
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
-            # An error other than BranchFailed is a lost connection or a bug in an adapter: it may have committed.
+            # Any error but BranchFailed means a lost connection or a bug in an adapter, so the branch may have
+            # committed.
             return PrepareResult(
                 error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed)
             )
@@ -208,11 +217,14 @@ class LocalParticipant:
         return self._do("commit" if commit else "rollback")
 
     def has_snapshot_gen(self) -> OpGen[bool]:
-        """See `Branch`."""
+        """
+        Return True if the branch reads from a snapshot, and so could miss changes that other transactions have
+        committed.
+        """
         return hasattr(self.branch, "has_snapshot") and bool((yield self._do("has_snapshot")))
 
     def _do(self, method: str) -> Do:
-        # `isinstance` with AsyncBranch is as slow as some databases.
+        # Use getattr, because `isinstance(branch, AsyncBranch)` can take as long as a database query.
         branch = self.branch
         stages = branch.in_stages(method) if hasattr(branch, "in_stages") else None
         return Do(getattr(branch, method), getattr(branch, f"a{method}", None), stages)
@@ -224,5 +236,5 @@ class LocalParticipant:
         error = outcome.error
         if isinstance(error, BranchHeuristic):
             return FinishResult(True, ((bqual, error.finish),))
-        # A branch that never prepared is gone with its connection, so a failed rollback is done.
+        # A branch that never prepared disappears with its connection, so even a failed rollback counts as done.
         return FinishResult(not commit and not self._was_asked_to_prepare)

@@ -1,12 +1,13 @@
-"""Recovery: finish prepared branches whose initiator has died or could not reach them.
+"""
+Recovery of prepared branches whose initiator has died or could not reach them.
 
-Recovery never guesses the outcome of a branch in doubt. It asks the log. If nothing is decided yet and the initiator is alive,
-the branch waits. If the initiator is dead or the deadline has passed, recovery sends RESOLVE, which aborts the transaction so
-that a later DECIDE fails.
+Recovery never guesses the outcome of a branch that is in doubt; it always asks the log. If nothing has been decided yet
+and the initiator is alive, the branch waits. If the initiator is dead or the deadline has passed, recovery sends
+RESOLVE, which aborts the transaction so that a later DECIDE fails.
 
-A callee's branch commits only if the decision lists it. The initiator never received the vote of any other.
+A callee's branch commits only if the decision lists it. If it is not listed, the initiator never received its vote.
 
-What must not live here: the schedule (an agent in `coordlib.api` has it), and any clock.
+This module has no clock and no schedule. An agent in `coordlib.api` decides when recovery runs.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ __all__ = [
 ]
 
 SHARD_LAG_MS_MAX: Final = 1000
-"""A shard that is behind by less only allows a transaction a little more time."""
+"""The tolerated lag between the shards' clocks. A smaller lag merely gives a transaction a little more time."""
 
 HANG_MS: Final = 2000
 """A sweep skips the remaining branches of a resource that takes this long to fail."""
@@ -53,22 +54,22 @@ TELL_MS: Final = 2000
 PAUSE_SECONDS: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 5.0
 ATTEMPTS_MAX: Final = 24
-"""About 90 seconds. After that, services ask for the outcome and searches of the resources find the rest."""
+"""The number of attempts to finish a transaction (about 90 seconds). Services and resource scans recover what is left."""
 
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
-"""Outcomes that operators have recorded for a branch. They count if the log no longer knows the outcome."""
+"""The outcomes that an operator can record for a branch. They apply when the log no longer has the real outcome."""
 
 
 class InDoubt(NamedTuple):
-    """A prepared branch that cannot be finished now, and the reason."""
+    """A prepared branch that cannot be finished yet, together with the reason."""
 
     branch: PreparedBranch
     why: str
 
 
 class Recovered(NamedTuple):
-    """Result of a search in one resource."""
+    """The result of recovering the prepared branches of one resource."""
 
     committed: int
     rolled_back: int
@@ -77,23 +78,23 @@ class Recovered(NamedTuple):
 
 
 class Recovery(Protocol):
-    """The process that recovery runs in."""
+    """The interface that recovery needs from the process in which it runs."""
 
     def clock(self) -> int:
-        """This process's monotonic clock, in ms."""
+        """Return the process's monotonic time in milliseconds."""
 
     @property
     def process_name(self) -> str:
-        """This process's name in records for people."""
+        """The name of this process, as shown to operators in the log's records."""
 
     @property
     def request_timeout_ms(self) -> int: ...
 
     def is_live(self, gtid: bytes) -> bool:
-        """Whether this process still works on the transaction. If so, recovery leaves its branches alone."""
+        """Return True if this process is still working on the transaction, in which case recovery skips its branches."""
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
-        """Take (gtid, bqual) of finished branches, for the log to forget. Neither blocks nor raises."""
+        """Queue the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise."""
 
     def count(self, name: str, number: int = 1) -> None: ...
 
@@ -105,9 +106,10 @@ def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShar
 
 def time_gen(recovery: Recovery) -> OpGen[tuple[int, int, int]]:
     """
-    The reply to `Transactions.clock`, valid for every shard.
+    Return the current transaction time, the maximum transaction lifetime and the horizon, valid for every shard.
 
-    Each shard counts its own time, and pauses on its own. A gtid must suit all, so those that are behind catch up first.
+    Each shard keeps its own time, which can pause independently. Because a gtid must be acceptable to all shards, any
+    shard that lags too far behind is advanced first.
     """
     clocks = _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
     now_ms, lifetime_ms, horizon_ms, *slowest = yield from clocks
@@ -122,24 +124,24 @@ def outcome_gen(
     gtid: bytes, bqual: bytes, recovery: Recovery, *, deadline_ms: int | None = None
 ) -> OpGen[tuple[bool | None, str]]:
     """
-    Find out whether a transaction is committed. Aborts it if no living process can commit it.
+    Determine whether a transaction has committed, and abort it if no live process can still commit it.
 
-    Returns (True or False, ""), or (None, reason) if the outcome is not known now.
+    Return (True, "") if it committed, (False, "") if it aborted, or (None, reason) if the outcome is currently unknown.
 
     Args:
-        bqual: The branch in doubt. If the log has lost the outcome, an operator's record for this branch is used instead.
-        deadline_ms: The transaction's deadline in transaction time. None: the maximum lifetime counts instead. After it the
-            initiator cannot commit any more, so the transaction may be aborted while its initiator lives.
+        bqual: The branch in doubt. If the log no longer has the outcome, an operator's record for this branch is used.
+        deadline_ms: The transaction's deadline in transaction time, or None to use the maximum lifetime. The initiator
+            cannot commit after the deadline, so the transaction may then be aborted even if the initiator is alive.
 
     Raises:
-        CoordError: The cluster cannot be reached now.
+        CoordError: The cluster is currently unreachable.
     """
     state = yield from _request_gen(
         RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES
     )
     status, _, _, is_alive, _, _, notes = state
     if status == TxStatus.NONE:
-        # The time that a new entry would get. That of the last entry stands still while nothing is written.
+        # Use the time that a new entry would get, because the last entry's time stands still while nothing is written.
         now_ms, lifetime_ms, _ = yield from time_gen(recovery)
         last_ms = mint_ms_of(gtid) + lifetime_ms
         if is_alive and now_ms <= (last_ms if deadline_ms is None else min(deadline_ms, last_ms)):
@@ -158,10 +160,10 @@ def outcome_gen(
 
 def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
     """
-    Return the bquals that the decision lists and that are not finished. None: the log has no record of a commit.
+    Return the bquals of a committed transaction's unfinished branches, or None if the log has no record of a commit.
 
-    A branch is forgotten only after it has finished. So one that is still prepared after this answer, and is not in it, was
-    never listed.
+    The log forgets a branch only after it has finished. A branch that is missing from the result but is still prepared
+    afterwards was therefore never listed in the decision.
     """
     body = Transactions.state.encode(gtid)
     status, _, _, _, _, pending, _ = yield from _request_gen(
@@ -179,13 +181,13 @@ def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
 
 def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
     """
-    Finish the prepared branches of one resource whose outcome is known, or whose initiator is dead.
+    Finish each prepared branch in `resource` whose outcome is known or whose initiator is dead.
 
-    A branch that fails to finish counts as in doubt, and does not keep the others waiting.
+    A branch that fails to finish is reported as in doubt, and does not hold up the other branches.
 
     Raises:
-        CoordError: The cluster cannot be reached now. Branches finished so far stay finished.
-        Exception: The resource cannot be reached now.
+        CoordError: The cluster is currently unreachable. Branches that were already finished are not affected.
+        Exception: The resource is currently unreachable.
     """
     found: list[PreparedBranch] = yield Do(resource.prepared)
     done = {True: 0, False: 0}
@@ -221,7 +223,7 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
         if finish in (Finish.DONE, Finish.ALREADY):
             done[is_committed] += 1
             recovery.count("recovered")
-            recovery.forget([(branch.gtid, branch.bqual)])  # whatever the outcome: it may pin a lock
+            recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
         else:
             heuristics += 1
             yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
@@ -232,19 +234,19 @@ def sweep_gen(
     resources: Mapping[str, Resource], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[frozenset[tuple[bytes, bytes]]]:
     """
-    Make the log forget finished branches that their initiator has not reported, and the listeners of dead callees.
+    Remove from the log the finished branches that their initiator never reported, and the listeners of dead callees.
 
-    Returns the branches that are still pending. Pass them as `seen` the next time. Only a branch that was pending in both
-    sweeps is checked, because the others are likely to be reported soon. A database that hangs is tried only once in each
-    sweep, so that it does not hold up the others.
+    Return the branches that were found pending, to be passed as `seen` to the next sweep. A branch is only checked if
+    it was pending in both sweeps, because a newer branch is likely to be reported soon. A database that hangs is tried
+    only once per sweep, so that it does not hold up the others.
 
     Args:
-        resources: This process's resources by name.
-        node: This process's name in the decision's list of branches. A journal's branches are checked only by the process
-            that has this journal.
+        resources: This process's resources, by name.
+        node: The name under which decisions list this process. The branches of a journal are checked only by the
+            process that owns the journal.
 
     Raises:
-        CoordError: The cluster cannot be reached now.
+        CoordError: The cluster is currently unreachable.
     """
     reachable = {**resources, LISTENERS.name: LISTENERS}
     pending: list[tuple[bytes, bytes, Resource]] = []
@@ -285,14 +287,14 @@ def sweep_gen(
 
 
 def _can_tell(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool:
-    """Whether this process can tell that a branch has finished. It cannot look into another replica's journal."""
+    """Return True if this process can check whether a branch has finished, which it cannot in another replica's journal."""
     return not isinstance(resource, JournalResource) or was_prepared_here or resource.holds(bqual)
 
 
 def _sweep_pins_gen(
     resources: Mapping[str, Resource], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[None]:
-    """Forget the branches that pin a lock although they have finished, unless they are `pending` in a decision."""
+    """Remove finished branches that still pin a lock from the log, skipping the branches that are `pending` in a decision."""
     body = Locks.pinning.encode(list(resources))
     (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
     unreachable: set[str] = set()
@@ -326,7 +328,7 @@ def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bo
 
 
 def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
-    """Record in the log that a branch was ended by hand, against the decision. It is no longer pending then."""
+    """Record in the log that a branch did not end as decided. The branch then no longer counts as pending."""
     recovery.count("heuristics")
     body = Transactions.heuristic.encode(gtid, bqual, finish.value, recovery.process_name)
     yield from _request_gen(RequestKind.COMMAND, body, recovery, to=ALL_HIGHEST)
@@ -334,9 +336,10 @@ def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery)
 
 def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     """
-    Do the work that an initiator has left. Return whether all of it is done.
+    Finish the participants that the initiator could not finish, retrying with backoff. Return True if all have
+    finished.
 
-    If not, the participants find the rest: services ask for the outcome, and searches find prepared branches.
+    Anything that remains is recovered later: services ask for the outcome, and resource scans find prepared branches.
 
     Raises:
         UsageError, FatalError: The node has stopped.
@@ -349,7 +352,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
             yield Pause(backoff(attempt - 1, PAUSE_SECONDS, PAUSE_SECONDS_MAX))
         try:
             if not is_resolved:
-                # An abort is resolved too. Otherwise a participant in doubt would wait until the deadline.
+                # Record an abort too, because a participant in doubt would otherwise wait until the deadline.
                 is_committed = yield from _resolve_gen(gtid, recovery)
                 if is_committed is None:
                     recovery.count("unresolved")
@@ -360,7 +363,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
                 participants = yield from _tell_gen(gtid, participants, bool(is_committed), recovery)
-                # A callee asks for the outcome. If it has died, another of its processes finishes its branches.
+                # A callee asks for the outcome itself. If it has died, another of its processes finishes its branches.
                 participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
                 return True
@@ -373,7 +376,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
 
 
 def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[bool | None]:
-    """Abort the transaction unless it is decided. Return whether it has committed, or None if the log no longer knows."""
+    """Abort the transaction if it is undecided. Return whether it committed, or None if the log no longer has the outcome."""
     status, _, _ = yield from _request_gen(
         RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
     )
@@ -383,7 +386,7 @@ def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[bool | None]:
 def _tell_gen(
     gtid: bytes, participants: Sequence[Participant], commit: bool, recovery: Recovery
 ) -> OpGen[list[Participant]]:
-    """Tell participants the outcome. Return those that have not finished."""
+    """Send the outcome to `participants`, and return the participants that have not finished yet."""
     deadline_ms = recovery.clock() + TELL_MS
     waiting, finished, heuristics = yield from finish_all_gen(participants, commit, deadline_ms)
     if finished:

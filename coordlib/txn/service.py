@@ -14,9 +14,9 @@ ABORT      roll back, and refuse all later messages                        ENDED
 COMMIT_1P  commit in one phase: this is the only participant               ENDED, VOTED (several branches), NO, ...
 =========  ==============================================================  =======================================
 
-(gtid, branch_number) names a service's part in a transaction. The number tells two services of one process apart. The
-initiator counts from 0. A participant that calls a service gives a random number, from `EXECUTION_MIN` on.
-A repeated message has the same `seq`: it is not run again, and gets the same reply.
+(gtid, branch_number) names a service's part in a transaction. The number distinguishes the services of one process. The
+initiator counts from 0, whereas a participant that calls a service picks a random number of at least `EXECUTION_MIN`.
+A repeated message has the same `seq`, so the service sends the same reply instead of running it again.
 In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
 """
 
@@ -56,7 +56,10 @@ _ERROR_SIZE_MAX: Final = 4000
 
 
 def text_of_error(error: BaseException) -> str:
-    """Return an error's message in a form that can be sent: valid text, at most `_ERROR_SIZE_MAX` characters."""
+    """
+    Return an error's message in a form that is safe to send: valid Unicode, truncated after `_ERROR_SIZE_MAX`
+    characters.
+    """
     try:
         text = str(error)
     except Exception as failure:
@@ -81,8 +84,8 @@ class Status(IntEnum):
     BUSY = 4  # another call of this branch is running: repeat the call
     VOTED = 5  # payload: [[resource, node, bqual], ...]
     READ_ONLY = 6  # nothing was written; the branch has ended
-    NO = 7  # payload: the reason, as text; the branch has rolled back
-    ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
+    NO = 7  # payload: the reason, as text; a nested callee did not vote, and may have committed independently
+    ENDED = 8  # only in the vote of an exported call: like NO, because the transaction has timed out
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     CONFLICT = 10  # payload: the reason, as text
     UNSURE = 11  # payload: the reason, as text; a callee down the chain did not vote, and may have committed by itself
@@ -90,7 +93,7 @@ class Status(IntEnum):
 
 
 class ServiceCall(NamedTuple):
-    """A message to a service."""
+    """A message to a service: either a call of one of its operations, or a step of the commit protocol."""
 
     verb: int
     service: str
@@ -116,7 +119,7 @@ class ServiceReply(NamedTuple):
 
 
 class ErrorReport(NamedTuple):
-    """An exception of a service's method, as it is sent to the caller."""
+    """The description of an exception raised by a service's method, in the form that is sent to the caller."""
 
     type_name: str
     message: str
@@ -125,7 +128,10 @@ class ErrorReport(NamedTuple):
 
     @classmethod
     def of(cls, error: Exception) -> ErrorReport:
-        """Return the report of an exception that is not declared."""
+        """
+        Build a report with only the type name and message of `error`, for an exception that the service has not
+        declared.
+        """
         return cls(type(error).__name__, text_of_error(error))
 
     def as_reply(self) -> ServiceReply:
@@ -146,8 +152,10 @@ def _decode(body: bytes, size: int, kind: str) -> list[Any]:
 
 def decode_service_call(body: bytes) -> ServiceCall:
     """
+    Decode and validate a message to a service.
+
     Raises:
-        RemoteProtocolError: The body is malformed, or of another format.
+        RemoteProtocolError: The body is malformed or uses a different format version.
     """
     call = ServiceCall(*_decode(body, 10, "call to a service"))
     if (
@@ -164,8 +172,10 @@ def decode_service_call(body: bytes) -> ServiceCall:
 
 def decode_service_reply(body: bytes) -> ServiceReply:
     """
+    Decode and validate a service's reply.
+
     Raises:
-        RemoteProtocolError: The body is malformed, or of another format.
+        RemoteProtocolError: The body is malformed or uses a different format version.
     """
     reply = ServiceReply(*_decode(body, 3, "reply of a service"))
     if reply.status not in tuple(Status):
@@ -175,10 +185,10 @@ def decode_service_reply(body: bytes) -> ServiceReply:
 
 def decode_error_report(reply: ServiceReply) -> ErrorReport:
     """
-    Return the payload of a RAISED reply.
+    Extract the error report from a RAISED reply.
 
     Raises:
-        RemoteProtocolError: It is malformed.
+        RemoteProtocolError: The payload is malformed.
     """
     (fields,) = _rows([reply.payload], str, str, list, bytes)
     report = ErrorReport(*fields)
@@ -196,7 +206,11 @@ def _rows(value: Any, *types: type) -> list[Any]:
 
 
 class RemoteParticipant:
-    """A service in another process. One transaction calls the same replica of it from the first call to the end."""
+    """
+    A transaction participant that represents a service in another process.
+
+    A transaction uses the same replica of the service from its first call until it ends.
+    """
 
     is_remote = True
 
@@ -211,8 +225,10 @@ class RemoteParticipant:
         is_first: bool = False,
     ) -> None:
         """
+        Create a participant for the replica of `service` whose session is `target`.
+
         Args:
-            is_first: The transaction has no other participant yet.
+            is_first: True if the transaction has no other participants yet.
         """
         self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
@@ -234,16 +250,19 @@ class RemoteParticipant:
         return Request(RequestKind.CALL, call.encode(), deadline_ms, target=self.target)
 
     def call(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
-        """Build the transaction's next call. Wait for its reply before the next one: `seq` gives their order."""
+        """
+        Build the request for the next call to the service. Calls are numbered, so wait for the reply before making
+        another.
+        """
         self._seq += 1
         return self._step(Verb.CALL, deadline_ms, operation, payload)
 
     def call_again(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
-        """Repeat the last call after its reply was lost. The service does not run it twice."""
+        """Build a request that repeats the last call after its reply was lost. The service will not run the call twice."""
         return self._step(Verb.CALL, deadline_ms, operation, payload)
 
     def conflict(self, reply: ServiceReply) -> TransactionConflict:
-        """Return the error that a CONFLICT reply stands for."""
+        """Convert a CONFLICT reply to a `TransactionConflict` error."""
         message = f"a conflict in {self.label}: {reply.payload}. Run the transaction again"
         return TransactionConflict(message, reason="conflict", gtid=self._call.gtid)
 
@@ -274,7 +293,8 @@ class RemoteParticipant:
                 self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)
                 return PrepareResult(self.prepared)
         except DefiniteError as error:
-            # This message was not delivered. An earlier attempt may have been, and the calls were: so it must be told.
+            # This message was not delivered, but the calls were, and an earlier attempt may have been. The service
+            # therefore still needs to receive the outcome.
             return PrepareResult(error=error, is_uncertain=verb is Verb.PREPARE or self._is_uncertain)
         except CoordError as error:
             self._is_uncertain = True
@@ -284,7 +304,7 @@ class RemoteParticipant:
         if reply.status == Status.CONFLICT:
             return PrepareResult(error=self.conflict(reply))
         has_rolled_back = reply.status == Status.NO
-        # Any other reply leaves open whether it has committed, and no later failure to deliver settles that.
+        # After any other reply the service may have committed, and a later delivery failure does not rule that out.
         self._is_uncertain = self._is_uncertain or not has_rolled_back
         why = BranchFailed(f"{self.label}: {reply.payload}")
         return PrepareResult(error=why, is_uncertain=not has_rolled_back)
@@ -296,7 +316,7 @@ class RemoteParticipant:
         try:
             reply = self._reply(outcome)
             if reply.status not in (Status.ENDED, Status.PENDING):
-                # The service was restarted, or is busy. It asks for the outcome by itself.
+                # The service has restarted or is busy. It will ask for the outcome itself.
                 return FinishResult(False)
             if type(reply.payload) is not list or len(reply.payload) != 2:
                 raise RemoteProtocolError("malformed reply of a service")

@@ -8,7 +8,7 @@ A *service branch* is one transaction's work in one hosted service, named by (gt
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
 A branch handles one call at a time; other calls get BUSY and are repeated. A prepared branch waits for its outcome without
-a time limit: it is told, or asks (`inquire_gen`). A branch that has not prepared rolls back at its timeout.
+a time limit, until it receives the outcome or asks for it (`inquire_gen`). An unprepared branch rolls back at its timeout.
 
 The callee of an exported transaction has a branch, too. It has no service and one call, and votes at its end (`vote_gen`).
 A branch may call services and callees itself. They are among its participants, and its vote lists their branches.
@@ -16,7 +16,7 @@ A branch may call services and callees itself. They are among its participants, 
 Invariant: an ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
 forgotten, no transaction that was minted before them may begin here. This needs no clock.
 
-What must not live here: handlers, threads, and sessions of callers.
+Handlers, threads and the callers' sessions are managed outside this module.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ from coordlib.txn.transaction import BRANCHES_MAX, Work
 __all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
 
 LIVE_MAX: Final = 10_000
-"""Most live branches. Calls of further transactions are refused."""
+"""The maximum number of live branches. At this limit, calls that would begin a new branch are refused."""
 
 ENDED_MAX: Final = 100_000
 ASK_AFTER_MS: Final = 1000
-"""Time from a vote to the first question for the outcome. The time doubles with each question."""
+"""The delay between a branch's vote and its first query for the outcome. The delay doubles after each query."""
 
 ASK_EVERY_MS_MAX: Final = 5000
 UNPIN_MS: Final = 500
@@ -71,15 +71,18 @@ class BranchState(Enum):
 
 class ServiceBranch(Work):
     """
-    One transaction's work in a hosted service, or in one request to a callee. An ACTIVE branch rolls back at `expires_ms`.
+    The work that one transaction does in a hosted service, or in one request to a callee.
+
+    A branch that is still ACTIVE at `expires_ms` is rolled back.
 
     Attributes:
-        execution: Its random number if the initiator did not call it directly, and otherwise 0. See `BranchName`.
-        is_busy: Whether one of its calls is running.
-        has_conflict: Whether it is doomed by a conflict with another transaction.
-        locks: The locks that its handlers have taken, which are held until it ends.
-        decision: Whether to commit, once that is known.
-        on_outcome: Called when it has finished after voting YES, with whether it committed, or None if that is unknown.
+        execution: A random number if the initiator did not call the branch directly, and otherwise 0. See `BranchName`.
+        is_busy: Whether one of the branch's calls is running.
+        has_conflict: Whether the branch must abort because of a conflict with another transaction.
+        locks: The locks that the handlers have acquired, which are held until the branch ends.
+        decision: True to commit, False to roll back, or None while the outcome is unknown.
+        on_outcome: A callback that runs when a branch that voted YES has finished. It receives True after a commit,
+            False after a rollback, or None if the outcome is unknown.
     """
 
     def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int) -> None:
@@ -143,14 +146,14 @@ def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
 
 class ServiceBranches:
     """
-    All service branches of this process.
+    The table of this process's service branches, which runs the participant's side of the commit protocol.
 
     Args:
-        node: This process's name in the decision's list of branches.
-        recovery: This process, as recovery sees it.
-        lock: Protects the tables. Never held during I/O.
-        is_conflict: Whether a transaction that failed with this error may succeed when it runs again.
-        report_error: Describes the exception that a call has raised, for its caller.
+        node: The name under which decisions list this process.
+        recovery: Provides the clock, the counters and access to the log.
+        lock: Protects the tables. It is never held during I/O.
+        is_conflict: Returns True if a transaction that failed with the given error could succeed when retried.
+        report_error: Converts an exception raised by a call to a report for the caller.
     """
 
     def __init__(
@@ -181,12 +184,12 @@ class ServiceBranches:
         return any(branch.gtid == gtid and branch.decision is None for branch in self.live.copy().values())
 
     def prepared(self) -> set[bytes]:
-        """Gtids of the branches that wait for an outcome."""
+        """Return the gtids of the prepared branches, which are waiting for an outcome."""
         with self._lock:
             return {branch.gtid for branch in self.live.values() if branch.state is BranchState.PREPARED}
 
     def expires_ms(self) -> int:
-        """When the last of the live branches times out, or 0."""
+        """Return the time at which the last live branch times out, or 0 if there are no live branches."""
         with self._lock:
             return max((branch.expires_ms for branch in self.live.values()), default=0)
 
@@ -194,11 +197,11 @@ class ServiceBranches:
 
     def handle_gen(self, call: ServiceCall, budget_ms: int, execute: Execute) -> OpGen[ServiceReply]:
         """
-        Run a call and return its reply. Errors of handlers and resources become replies.
+        Process a message to a service and return the reply. Errors from handlers and resources are turned into replies.
 
         Args:
-            budget_ms: Time that the transaction has left.
-            execute: Runs an operation of the service within a branch, and returns the result as bytes.
+            budget_ms: The time that remains until the transaction times out.
+            execute: Runs one of the service's operations within a branch, and returns the result as bytes.
         """
         branch = self._begin(call, budget_ms)
         if isinstance(branch, ServiceReply):
@@ -226,20 +229,25 @@ class ServiceBranches:
         return reply
 
     def add(self, branch: ServiceBranch) -> None:
-        """Begin the branch of a callee. It is busy until `vote_gen` or `give_up`."""
+        """Register a callee's new branch. The branch stays busy until `vote_gen` or `give_up` is called."""
         branch.is_busy = True
         with self._lock:
             self.live[branch.key] = branch
 
     def vote_gen(self, branch: ServiceBranch, failure: str) -> OpGen[ServiceReply]:
-        """Prepare the branch of a callee. With a `failure` of its request, it votes READ_ONLY or does not prepare for long."""
+        """
+        Prepare a callee's branch and return its vote.
+
+        `failure` is the reason why the request failed, or "". After a failure, a branch that wrote nothing still votes
+        READ_ONLY, and any other branch is rolled back and does not vote YES.
+        """
         try:
             is_late = self._recovery.clock() >= branch.expires_ms
             if is_late or branch.has_conflict:
-                branch.doomed = branch.doomed or failure or "its time was over"
+                branch.doomed = branch.doomed or failure or "its timeout expired"
             reply = yield from self._prepare_gen(branch)
             if failure and reply.status == Status.VOTED:
-                # Only a vote tells for certain whether a database has written.
+                # Preparing is the only reliable way to find out whether a database has written anything.
                 yield from self._tell_gen(branch, False)
                 reply = self._end(branch, False, ServiceReply(Status.NO))
             if reply.status == Status.NO:
@@ -249,13 +257,13 @@ class ServiceBranches:
             self.give_up(branch)
 
     def give_up(self, branch: ServiceBranch) -> None:
-        """The callee's request is done with its branch. If that has not voted, it is rolled back soon."""
+        """Mark a callee's branch as no longer used by its request. If the branch has not voted, it is rolled back soon."""
         if branch.state is BranchState.ACTIVE:
             branch.expires_ms = 0
         branch.is_busy = False
 
     def _begin(self, call: ServiceCall, budget_ms: int) -> ServiceBranch | ServiceReply:
-        """Return the call's branch, marked as busy; or a reply, if there is nothing to run."""
+        """Find or create the branch for `call` and mark it as busy. Return a reply instead if there is nothing to run."""
         key = (call.gtid, call.branch_number)
         with self._lock:
             ended = self._ended.get(key)
@@ -300,7 +308,7 @@ class ServiceBranches:
         if call.verb == Verb.ABORT:
             return ServiceReply(Status.REFUSED, "it was committed") if ended.is_committed else _ENDED
         if call.verb == Verb.COMMIT_1P and ended.reply.status == Status.ENDED:
-            # It had several branches and could only prepare. Since then it has finished as decided.
+            # The service had several branches, so it could only prepare. It has since finished as decided.
             return _ENDED if ended.is_committed else ServiceReply(Status.NO, "it was rolled back")
         if call.seq == ended.seq:
             return ended.reply
@@ -387,7 +395,7 @@ class ServiceBranches:
         return ServiceReply(Status.CONFLICT if self._is_conflict(error) else Status.NO, text_of_error(error))
 
     def _finish_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[ServiceReply]:
-        """Commit or roll back, as decided."""
+        """Commit or roll back the branch according to the decision, and return the reply for the initiator."""
         invariant(branch.decision in (None, commit), "a service branch was told two outcomes")
         invariant(
             not commit or branch.state is BranchState.PREPARED, "cannot commit: the branch has not prepared"
@@ -396,7 +404,7 @@ class ServiceBranches:
         waiting, finished, heuristics = yield from self._tell_gen(branch, commit)
         payload = [finished, [[bqual, finish.value] for bqual, finish in heuristics]]
         if not commit:
-            waiting = [participant for participant in waiting if not participant.is_remote]  # they ask
+            waiting = [participant for participant in waiting if not participant.is_remote]  # remote ones ask
         if waiting and branch.state is BranchState.PREPARED:
             branch.participants = waiting
             return ServiceReply(Status.PENDING, payload)
@@ -406,10 +414,11 @@ class ServiceBranches:
 
     def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
         """
-        End a branch of a committed transaction that the log does not wait for.
+        End a branch whose transaction has committed, but which the log does not list as pending.
 
-        Either the initiator never received its vote, or recovery in another process has committed it. A rollback is right in
-        the first case, and reveals the second. Services and callees further down the chain find out independently.
+        Either the initiator never received the branch's vote, or recovery in another process has already committed the
+        branch. Rolling back is correct in the first case, and detects the second. Services and callees further down the
+        call chain learn the outcome independently.
         """
         local = [each for each in branch.participants if isinstance(each, LocalParticipant)]
         listeners = {each.branch.bqual for each in local if each.branch.resource is LISTENERS}
@@ -436,7 +445,11 @@ class ServiceBranches:
     # -- without a call
 
     def due(self) -> list[ServiceBranch]:
-        """Return branches that have timed out or should ask for their outcome, marked as busy. Run `inquire_gen` on each."""
+        """
+        Return the branches that have timed out or are due to ask for their outcome.
+
+        The branches are marked as busy, so the caller must run `inquire_gen` on each of them.
+        """
         now = self._recovery.clock()
         with self._lock:
             found = [
@@ -451,7 +464,7 @@ class ServiceBranches:
         return found
 
     def inquire_gen(self, branch: ServiceBranch) -> OpGen[None]:
-        """Roll back a branch that has timed out; or ask for the outcome of a prepared one, and finish it."""
+        """Roll back a branch that has timed out, or ask for the outcome of a prepared branch and finish it accordingly."""
         try:
             if branch.state is BranchState.ACTIVE:
                 self._recovery.count("expired")
@@ -475,7 +488,8 @@ class ServiceBranches:
                     if not listed and branch.execution and branch.decision is None:
                         yield from self._end_unlisted_gen(branch)
                         return
-                    # The others have finished. Their process may be dead, and would never say so.
+                    # Unlisted remote participants have finished, but their process may have died and would never
+                    # confirm it.
                     branch.participants = [
                         each for each in branch.participants if each in listed or not each.is_remote
                     ]
@@ -489,7 +503,7 @@ class ServiceBranches:
             branch.is_busy = False
 
     def _ask_gen(self, branch: ServiceBranch) -> OpGen[bool | None]:
-        """Whether the transaction is committed. None: that is not known now."""
+        """Ask the log whether the branch's transaction has committed. Return None if the outcome is currently unknown."""
         _, _, bqual = branch.participants[0].prepared[0]
         try:
             is_committed, _ = yield from outcome_gen(

@@ -1,4 +1,4 @@
-"""What a process keeps about a transaction, and the states that the transaction goes through on its initiator.
+"""A process's record of a transaction, and the states that the transaction goes through on its initiator.
 
 ::
 
@@ -14,7 +14,7 @@
 
 The invariants T1 to T12 of transactions are in docs/internals/transaction-protocol.md.
 
-What must not live here: the protocol steps (`commit`, `service_branches`, `recovery`).
+The steps of the protocol are implemented in `commit`, `service_branches` and `recovery`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from coordlib.txn.service import RemoteParticipant
 __all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "Work"]
 
 BRANCHES_MAX: Final = 64
-"""Fits the replicated limit of branches, and the one byte for the branch's number in a bqual."""
+"""The maximum number of branches in a transaction. It fits the replicated limit, and the one-byte number in a bqual."""
 
 
 class State(Enum):
-    """State of a transaction, as its initiator knows it."""
+    """The state of a transaction from its initiator's point of view."""
 
     ACTIVE = "active"
     PREPARING = "preparing"
@@ -65,13 +65,13 @@ _TRANSITIONS: Final[dict[State, frozenset[State]]] = {
 
 
 class CommitResult(NamedTuple):
-    """Result of a commit."""
+    """The result of a successful commit."""
 
     revision: int = 0  # revision of the replicated changes; 0 if there were none
 
 
 class StateChange(NamedTuple):
-    """Replicated changes and checks that the decision carries. See `Transactions.decide`."""
+    """The replicated writes, conditions and lock guards that a decision carries. See `Transactions.decide`."""
 
     guards: tuple[tuple[bytes, int], ...] = ()
     conditions: tuple[Any, ...] = ()
@@ -79,33 +79,44 @@ class StateChange(NamedTuple):
 
     @property
     def is_needed(self) -> bool:
-        """Whether there is anything to check or change. If so, and if there are participants, the log must decide."""
+        """
+        True if there is anything to check or write, in which case a transaction with participants is decided in the
+        log.
+        """
         return bool(self.guards or self.conditions or self.writes)
 
     @property
     def has_effect(self) -> bool:
-        """Whether there is more than conditions on reads. Reads alone need no entry: they were consistent when made."""
+        """
+        True if there are writes or lock guards, as opposed to only conditions on values that were read.
+
+        Reads alone need no log entry, because they were consistent when they were made.
+        """
         return bool(self.guards or self.writes)
 
 
 class Work(ABC):
     """
-    One process's part in a transaction: a `TransactionRecord` on the initiator, or a `ServiceBranch` on a callee.
+    The base class for one process's share of a transaction.
+
+    This is a `TransactionRecord` on the initiator, and a `ServiceBranch` on a callee.
 
     Attributes:
         gtid: The global id of the transaction.
-        node, node_tag: The name of this process in the decision's list of branches, and the short form of that name.
-        deadline_ms: The last moment to commit, in transaction time as estimated at the beginning.
-        expires_ms: The same moment on this process's monotonic clock.
-        participants: Its database branches, and the services and callees that it has called.
-        services: The services among the participants, by name.
-        calls_in_progress: A marker for each service that is being called, because such calls must not overlap.
-        doomed: The reason why it cannot commit, or "".
+        node, node_tag: The name under which the decision lists this process, and the short form of that name.
+        deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it
+            began.
+        expires_ms: The same deadline on this process's monotonic clock.
+        participants: The database branches, and the services and callees that have been called.
+        services: The participants that are services, by name.
+        calls_in_progress: A marker for each service that is being called, because calls to one service must not
+            overlap.
+        doomed: The reason why the transaction cannot commit, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
-        is_exported: Whether callees may have branches that it does not know of, which rules out a direct commit.
-        has_pins: Whether locks may be waiting for its branches.
-        has_orm: Whether an ORM has taken part, whose objects a rollback does not restore.
-        unfinished: The labels of the participants that its commit could not finish in time.
+        is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
+        has_pins: Whether locks may be waiting for the branches to finish.
+        has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects.
+        unfinished: The labels of the participants that the commit could not finish in time.
         notes: The application's own data.
     """
 
@@ -127,32 +138,35 @@ class Work(ABC):
     @property
     @abstractmethod
     def stage(self) -> str:
-        """Its state in the commit protocol, as text."""
+        """The name of the current state in the commit protocol, such as "active"."""
 
     @abstractmethod
     def name_branch(self, resource_tag: bytes) -> bytes:
-        """Return a bqual for a new database branch. Raise `UsageError` if there are too many."""
+        """Return a bqual for a new database branch. Raise `UsageError` if the transaction has too many branches."""
 
     @abstractmethod
     def check_can_enlist(self, resource: Resource) -> None:
-        """Raise `ResourceNotTwoPhase` if a branch in `resource` would need two-phase commit from a resource that lacks it."""
+        """
+        Raise `ResourceNotTwoPhase` if enlisting `resource` would require two-phase commit from a resource that lacks
+        it.
+        """
 
     @abstractmethod
     def enlist(self, branch: Branch) -> None:
-        """Add a branch of this process as a participant. Raises as `name_branch` and `check_can_enlist` do."""
+        """Add a local branch as a participant. This raises the same errors as `name_branch` and `check_can_enlist`."""
 
     def describe_end(self) -> str:
         return self.stage
 
     def doom(self, why: str) -> None:
-        """Prevent a commit. The first reason is kept."""
+        """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""
         self.doomed = self.doomed or why
 
     def fail(self, why: BaseException | str) -> None:
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
 
     def abort_later(self, reason: str, why: str) -> TransactionAborted:
-        """Prevent a commit, and return the error that tells the application so."""
+        """Mark the transaction as unable to commit, and return the error to raise to the application."""
         self.doom(why)
         return TransactionAborted(
             f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid
@@ -161,13 +175,13 @@ class Work(ABC):
 
 class TransactionRecord(Work):
     """
-    A transaction that this process began. Not thread-safe.
+    The state of a transaction that this process has initiated. Not thread-safe.
 
     Attributes:
-        change: Its replicated changes and checks, set before the commit.
-        locks: The locks in and around it, set before the commit.
-        outcome: COMMITTED or ABORTED once that is certain, and otherwise None.
-        failed_condition: After a conflict, the index of the cause in `change.conditions`. Otherwise -1.
+        change: The replicated changes and checks, which are set before the commit.
+        locks: The locks that were acquired inside or around the transaction, which are set before the commit.
+        outcome: COMMITTED or ABORTED once the outcome is certain, and None until then.
+        failed_condition: After a conflict, the index in `change.conditions` of the condition that failed. Otherwise -1.
     """
 
     def __init__(self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int) -> None:
@@ -199,7 +213,10 @@ class TransactionRecord(Work):
         return "committed" if self.outcome is State.COMMITTED else "rolled back"
 
     def number_service(self, name: str) -> int:
-        """Return the number of a service in this transaction, counting from 0."""
+        """
+        Return the number of the service `name` within this transaction. Numbers are assigned on first use, starting at
+        0.
+        """
         if name not in self._service_numbers:
             self._service_numbers[name] = next(self._next_service_number)
         return self._service_numbers[name]

@@ -1,7 +1,8 @@
-"""The errors for bad input from a peer, below the level of messages.
+"""
+The errors that are raised for invalid frames from a peer.
 
-Each class has its own `code`, under which the receiver counts it (see the table in docs/internals/formats.md). The
-input is dropped and the connection stays open.
+Each class has its own `code`, under which the receiver counts the error (see the table in docs/internals/formats.md).
+The input is dropped, and the connection stays open.
 """
 
 from __future__ import annotations
@@ -23,37 +24,37 @@ __all__ = [
 
 
 class MalformedFrame(RemoteProtocolError):
-    """The frame does not have our layout. It is dropped before any decryption."""
+    """A frame does not have the expected layout, and is dropped without being decrypted."""
 
     code = "malformed"
 
 
 class MalformedMessage(RemoteProtocolError):
-    """An *authenticated* peer sent an invalid message: it has a bug or is compromised. Log this as a serious problem."""
+    """An *authenticated* peer sent an invalid message. This is serious, because the peer has a bug or is compromised."""
 
     code = "malformed-authenticated"
 
 
 class UnsupportedVersion(RemoteProtocolError):
-    """This node does not speak the frame's wire version. The sender has been told."""
+    """A frame uses a wire version that this node does not support. The sender has been notified."""
 
     code = "unsupported-version"
 
 
 class UnknownSession(RemoteProtocolError):
-    """The frame belongs to a session that this node does not have, or no longer has. The sender has been told."""
+    """A frame belongs to a session that this node never had or has since discarded. The sender has been notified."""
 
     code = "unknown-session"
 
 
 class ReplayedFrame(RemoteProtocolError):
-    """The frame is authentic, but was received before, or is older than the replay window."""
+    """A frame has been received before, or is older than the replay window."""
 
     code = "replayed"
 
 
 class SealBroken(AuthenticationError):
-    """The frame fails authentication: it was changed, or sealed for another cluster, receiver or incarnation."""
+    """A frame failed authentication, because it was modified or was sealed for another cluster, receiver or incarnation."""
 
     code = "auth-failed"
 
@@ -71,7 +72,7 @@ class ExpiredKey(AuthenticationError):
 
 
 class WrongCluster(AuthenticationError):
-    """The peer belongs to a cluster with another name."""
+    """The peer belongs to a cluster with a different name."""
 
     code = "wrong-cluster"
 

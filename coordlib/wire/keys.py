@@ -1,13 +1,13 @@
-"""Key derivation: from the cluster's secret to every key that is used, including client keys.
+"""Derivation of all keys, including client keys, from the cluster secret.
 
-The secret authenticates *the cluster*: any holder of it can pose as any node. It is always random: anybody who has
-recorded one handshake can try out secrets, and would soon find one that a person has thought up.
+The secret authenticates *the cluster*: any holder of it can pose as any node. It must be random, because anyone who
+has recorded one handshake can test guesses offline, and would soon find a secret that a person had chosen.
 
-A *client key* has less power. Its handshake keys are derived from the secret and from its claims: a name, a role and an expiry
+A *client key* is restricted. Its handshake keys are derived from the secret and from its claims: a name, a role and an expiry
 date. The holder states the claims in its HELLO, and the member derives the same keys again. So members store nothing, and a
 holder that changes its claims no longer has the matching keys.
 
-Wire: this is how keys follow from a secret. A changed label or parameter separates old nodes from new ones::
+Wire: the keys are derived as follows. Changing a label or a parameter makes new nodes incompatible with old nodes::
 
     secret        "coord1-" base64url(ikm), ikm = 32 random bytes
     every key     HKDF-SHA256(ikm, salt = SHA-256("coordlib 1" | 0 | cluster),
@@ -25,7 +25,7 @@ Wire: this is how keys follow from a secret. A changed label or parameter separa
                   seed = HMAC-SHA256("client keys", claims). It replaces ikm for "handshake mac" and "handshake psk".
                   A read-only key has an empty "export mac".
 
-`cryptography` is imported where it is used: a program that imports coordlib without a cluster does not need it.
+`cryptography` is imported lazily, because a program that imports coordlib without starting a cluster does not need it.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ _CLAIMS: Final = re.compile(rb"([\x01\x02])(.{8})([\w.-]{1,63})", re.DOTALL)
 
 
 def hkdf(ikm: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
-    """HKDF-SHA256 (RFC 5869)."""
-    # Not HKDF of `cryptography`: it loads 25 modules for two calls of HMAC.
+    """Derive `size` bytes of key material with HKDF-SHA256 (RFC 5869)."""
+    # The HKDF class in `cryptography` would load 25 modules just to make two HMAC calls.
     key = hmac.digest(salt, ikm, "sha256")
     okm = block = b""
     while len(okm) < size:
@@ -78,7 +78,7 @@ def hkdf(ikm: bytes, *, salt: bytes, info: bytes, size: int) -> bytes:
 
 
 def public_key(private: bytes) -> bytes:
-    """Return the X25519 public key that belongs to a private one. Both have 32 bytes."""
+    """Return the 32-byte X25519 public key for a 32-byte private key."""
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
@@ -86,10 +86,10 @@ def public_key(private: bytes) -> bytes:
 
 def shared_secret(private: bytes, peer_public: bytes) -> bytes:
     """
-    X25519 key agreement (RFC 7748).
+    Compute the X25519 shared secret (RFC 7748) from our private key and the peer's public key.
 
     Raises:
-        ValueError: `peer_public` is a point of low order, which no honest peer sends.
+        ValueError: `peer_public` is a low-order point, which an honest peer never sends.
     """
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
@@ -100,21 +100,26 @@ def shared_secret(private: bytes, peer_public: bytes) -> bytes:
 
 def load_cryptography() -> None:
     """
-    Import all of `cryptography` that connections need.
+    Import the parts of `cryptography` that connections need.
 
-    To be called before a thread needs it: a fork in the middle of an import leaves the child with half a module, for ever.
+    Call this before starting a thread that needs them, because a fork in the middle of an import would leave the child
+    with a partially initialised module.
     """
     aes_gcm(bytes(32))
     public_key(bytes(32))
 
 
 def generate_secret(random_bytes: Callable[[int], bytes]) -> str:
-    """Return a new cluster secret. `random_bytes` is os.urandom, or repeatable in tests."""
+    """Return a new cluster secret. `random_bytes` is `os.urandom`, or a deterministic source in tests."""
     return SECRET_PREFIX + _to_base64(random_bytes(SECRET_SIZE))
 
 
 class Claims(NamedTuple):
-    """What a client key says about its holder. `expires_ms` is a date in ms since 1970, or 0 if the key never expires."""
+    """
+    The name, role and expiry time that a client key grants to its holder.
+
+    `expires_ms` is in milliseconds since 1970, or 0 if the key never expires.
+    """
 
     name: str
     role: KeyRole
@@ -125,7 +130,7 @@ class Claims(NamedTuple):
 
     @classmethod
     def unpack(cls, data: bytes) -> Claims:
-        """Decode claims. Raises MalformedFrame if no client key can have them."""
+        """Decode claims that were encoded with `pack`. Raise `MalformedFrame` if they are not valid for a client key."""
         match = _CLAIMS.fullmatch(data)
         if match is None:
             raise MalformedFrame("the claims of a client key are invalid")
@@ -146,7 +151,11 @@ class Claims(NamedTuple):
 
 
 class CurveKeys(NamedTuple):
-    """Two raw Curve25519 key pairs, in the order of the transport's settings. A client key has no `server_secret`."""
+    """
+    The transport's server and client Curve25519 key pairs, as raw bytes in the same order as `TransportKeys`.
+
+    `server_secret` is empty when the keys come from a client key.
+    """
 
     server_public: bytes
     server_secret: bytes
@@ -160,7 +169,7 @@ class CurveKeys(NamedTuple):
 
 
 class _Delegated(NamedTuple):
-    """The parts of a client key that do not follow from its seed."""
+    """The parts of a client key that cannot be derived from its seed."""
 
     epoch_id: bytes
     claims: bytes
@@ -171,11 +180,13 @@ class _Delegated(NamedTuple):
 
 class EpochKeys:
     """
-    All keys that follow from one secret, or from one client key. An *epoch* is the time during which a secret is in use.
+    The set of keys derived from one cluster secret or one client key.
+
+    An *epoch* is the period during which a particular secret is in use.
 
     Attributes:
-        claims: Those of the client key, or None for the secret itself.
-        export_mac: None for a read-only key.
+        claims: The claims of the client key, or None if the keys come from the cluster secret.
+        export_mac: The key that signs exported transactions, or None for a read-only key.
     """
 
     __slots__ = (
@@ -215,12 +226,15 @@ class EpochKeys:
 
     @property
     def key_id(self) -> bytes:
-        """The public name of these keys in a handshake."""
+        """The public identifier of these keys, which is sent in the handshake."""
         return self.epoch_id if self.claims is None else self.epoch_id + self.claims.pack()
 
     @property
     def curve(self) -> CurveKeys:
-        """The transport's keys. They are derived on demand, because a transport within one process needs none."""
+        """
+        The transport's Curve25519 keys, which are computed on demand because an in-process transport does not need
+        them.
+        """
         server, client = self._curve_secrets
         return CurveKeys(self._curve_server_public or public_key(server), server, public_key(client), client)
 
@@ -229,13 +243,13 @@ class EpochKeys:
         return bytes(self._psk)
 
     def make_client_key(self, claims: Claims) -> str:
-        """Return the client key with these claims. Only the secret can derive one."""
+        """Create a client key with the given claims. This requires keys that come from the cluster secret."""
         seed, delegated = self._delegate(claims)
         body = cbor.encode((self._cluster, seed, *delegated))
         return CLIENT_KEY_PREFIX + _to_base64(body + _checksum(body))
 
     def of_client(self, claims: Claims) -> EpochKeys:
-        """Return the keys that the holder of the client key with these claims has."""
+        """Derive the keys that a client holds if its client key has the given claims."""
         seed, delegated = self._delegate(claims)
         return EpochKeys(seed, self._cluster, delegated)
 
@@ -259,11 +273,12 @@ class EpochKeys:
 
 class ClusterKeys:
     """
-    The keys of one cluster, newest epoch first. Handshakes begin with the first epoch; all epochs are accepted.
+    The keys of one cluster, newest epoch first. Outgoing handshakes start with the first epoch, and all epochs are
+    accepted.
 
-    To change the secret without stopping the cluster, give every node `[new, old]`, one after the other, and
-    then every node `[new]`. A node that still has only `[old]` refuses the new epoch; a peer that connects to
-    it then uses the old one.
+    To rotate the secret without stopping the cluster, give the nodes `[new, old]` one at a time, and then give them
+    `[new]`. A node that still has only `[old]` refuses the new epoch, so a peer that connects to it falls back to the
+    old epoch.
     """
 
     __slots__ = ("_is_wiped", "epochs")
@@ -277,11 +292,11 @@ class ClusterKeys:
         cls, secrets: Sequence[str | bytes], cluster_name: str, *, is_client: bool = False
     ) -> ClusterKeys:
         """
-        Derive all keys. With `is_client`, client keys are accepted in place of the secrets.
+        Derive a cluster's keys from its secrets. If `is_client` is true, client keys are accepted in place of secrets.
 
         Raises:
-            ConfigError: There is no secret, there are too many or the same twice, or `generate_secret` has not made it.
-                Or a client key is not accepted here. The message never contains the secret.
+            ConfigError: The secrets are missing, too many, duplicated, or not produced by `generate_secret`, or a
+                client key was given where it is not allowed. The message never contains a secret.
         """
         if isinstance(secrets, str | bytes):
             secrets = [secrets]
@@ -316,12 +331,12 @@ class ClusterKeys:
 
     @property
     def curve(self) -> tuple[CurveKeys, ...]:
-        """The transport's keys: it connects with the first pairs and accepts all."""
+        """The transport's key pairs for each epoch. The transport connects with the first set, and accepts all of them."""
         self._ensure_usable()
         return tuple(epoch.curve for epoch in self.epochs)
 
     def index_of(self, epoch_id: bytes) -> int | None:
-        """Return the place of this epoch in `epochs`, or None if it is unknown."""
+        """Return the index in `epochs` of the epoch with this id, or None if there is no such epoch."""
         self._ensure_usable()
         for index, epoch in enumerate(self.epochs):
             if epoch.epoch_id == epoch_id:
@@ -330,9 +345,9 @@ class ClusterKeys:
 
     def wipe(self) -> None:
         """
-        Forget the keys. A forked child calls this, so that it cannot act as its parent. Idempotent.
+        Discard the keys, so that a forked child cannot impersonate its parent. It is safe to call this more than once.
 
-        Best effort: copies made by Python or OpenSSL stay in memory until it is reused.
+        This is best-effort: copies made by Python or OpenSSL remain until their memory is reused.
         """
         for epoch in self.epochs:
             epoch.wipe()
@@ -341,7 +356,8 @@ class ClusterKeys:
     def _ensure_usable(self) -> None:
         if self._is_wiped:
             raise ForkedError(
-                "this process was forked, and the keys belong to its parent: make a new handle with coordlib.connect(...)"
+                "this process was forked, and the keys belong to its parent: create a new cluster object "
+                "with coordlib.connect(...)"
             )
 
     def __repr__(self) -> str:
@@ -349,7 +365,7 @@ class ClusterKeys:
 
 
 def _read_keys(secret: str | bytes, cluster: str) -> EpochKeys:
-    """Return the keys that follow from a secret or a client key."""
+    """Parse a cluster secret or a client key, and derive its keys."""
     text = secret.decode(errors="replace") if isinstance(secret, bytes) else secret
     text = text.strip()  # a secret read from a file ends in a newline
     if text.startswith(CLIENT_KEY_PREFIX):
@@ -390,7 +406,7 @@ def _to_base64(data: bytes) -> str:
 def _from_base64(text: str) -> bytes:
     """Decode base64url without padding. Return b"" if the text is damaged."""
     try:
-        # Not urlsafe_b64decode: it skips unknown characters, so a damaged secret would become another valid one.
+        # urlsafe_b64decode skips unknown characters, so it could turn a damaged secret into a different valid one.
         return base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
     except ValueError:
         return b""

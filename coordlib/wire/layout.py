@@ -31,18 +31,19 @@ __all__ = ["INT_MAX", "NAME_MAX", "FieldLimits", "RecordLayout", "layout_of"]
 
 INT_MAX: Final = 2**63 - 1
 NAME_MAX: Final = 255
-"""The maximum length of a node's name, which is that of a DNS name. It applies to strings in arrays by default."""
+"""The maximum length of a node's name, as for a DNS name. It is also the default limit for strings in arrays."""
 
 FieldLimits = Mapping[tuple[str, str], int]
 """
-By class and field: the maximum length of a string or array, or the maximum of an integer, which must be 2^n - 1.
+The size limits of message fields, keyed by (class name, field name).
 
-The limit for the elements of an array is under "field[]".
+A limit is the maximum length of a string or array, or the maximum value of an integer, which must be 2^n - 1. The limit
+for the elements of an array is stored under "field[]".
 """
 
 
 class _Slot(NamedTuple):
-    """The part of a run that one field occupies."""
+    """The encoding of one fixed-width field: its `struct` format, its CBOR head, and the bits that must not vary."""
 
     format: str  # for `struct`
     template: bytes
@@ -67,11 +68,11 @@ _LENGTH_SLOTS: Final[dict[type, _Slot]] = {
 
 class _Content:
     """
-    A field of variable size.
+    The description of a record field whose encoded size varies.
 
     Attributes:
         kind: `bytes`, `str`, `list` for an array, or `tuple` for a nested record.
-        layout: The layout of the elements of an array, or of a nested record.
+        layout: The layout of the array's elements, or of the nested record.
     """
 
     __slots__ = ("kind", "layout", "limit", "name")
@@ -88,7 +89,11 @@ class _Content:
 
 
 class _Run:
-    """The fields from `start` to before `stop`, which have a fixed size, and the field at `stop` if there is one."""
+    """
+    A sequence of fixed-size fields that are packed together, optionally followed by one variable-size field.
+
+    The fixed-size fields have the indexes `range(start, stop)`, and `content` describes the field at index `stop`.
+    """
 
     __slots__ = ("content", "fixed_bits", "pack", "size", "start", "stop", "template", "unpack")
 
@@ -103,11 +108,11 @@ class _Run:
 
 class RecordLayout:
     """
-    Reads and writes the records of one type.
+    An encoder and decoder for records of one type.
 
     Args:
-        cls: A NamedTuple, or `tuple`. With None, a record is the bare value of the only field.
-        has_head: False if the caller reads and writes the head of the record's array.
+        cls: A NamedTuple class, or `tuple`. If it is None, each record is the bare value of its only field.
+        has_head: False if the caller reads and writes the CBOR array head of each record.
     """
 
     def __init__(
@@ -131,10 +136,11 @@ class RecordLayout:
 
     def write(self, records: Iterable[Any], parts: list[bytes]) -> None:
         """
-        Append the encoded records to `parts`. FieldLimits are not checked, because the receiver does that.
+        Encode `records` and append the bytes to `parts`. Size limits are not checked here, because the receiver checks
+        them.
 
         Raises:
-            struct.error, TypeError, ValueError: A value does not have the type of its field.
+            struct.error, TypeError, ValueError: A value does not match the type of its field.
         """
         for record in zip(records) if self._cls is None else records:
             for run in self._runs:
@@ -155,13 +161,13 @@ class RecordLayout:
 
     def read(self, data: bytes, offset: int, count: int) -> tuple[list[Any], int]:
         """
-        Return `count` records that begin at `offset`, and the offset after them.
+        Decode `count` records starting at `offset`. Return the records and the offset that follows them.
 
-        The caller must check that offset: it lies beyond the end of `data` if the last string is truncated.
+        The caller must check the returned offset, which lies beyond the end of `data` if the last string is truncated.
 
         Raises:
-            MalformedMessage: The data does not have this layout, or exceeds a limit.
-            UnicodeDecodeError: A text is not UTF-8.
+            MalformedMessage: The data does not match this layout, or exceeds a limit.
+            UnicodeDecodeError: A string is not valid UTF-8.
         """
         records: list[Any] = []
         cls = self._cls

@@ -1,12 +1,14 @@
-"""The messages between nodes and clients, besides Raft's own. Data only.
+"""
+The messages that nodes and clients exchange, apart from Raft's own. This module contains only data definitions.
 
-Every message is a NamedTuple; `wire/schema.py` derives its decoder from the annotations. Messages do not name
-their sender: the authenticated channel knows its node, role and incarnation.
+Every message is a NamedTuple, and `wire/schema.py` derives its decoder from the annotations. Messages do not name their
+sender, because the authenticated channel already provides the sender's node, role and incarnation.
 
-Wire: the order and meaning of fields is part of the wire format; see docs/internals/formats.md.
+Wire: the order and meaning of the fields are part of the wire format; see docs/internals/formats.md.
 """
 
-# No `from __future__ import annotations`: each process would compile the annotation of each field at its start.
+# `from __future__ import annotations` is omitted because every process would have to compile each annotation at
+# start-up.
 from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
@@ -59,34 +61,33 @@ __all__ = [
 
 
 TRANSACTION_COUNTS: Final = Struct(">III")
-"""The commits and the aborts of a client since its last keep-alive, and the interval of its keep-alives in ms."""
+"""The body of a keep-alive: the client's commits and aborts since the previous one, and its keep-alive interval in ms."""
 
 
 class RequestKind(IntEnum):
     COMMAND = 1  # body: a command; applied exactly once, through the log
     QUERY = 2  # body: a query; linearizable, without a log entry
-    COPY_QUERY = (
-        3  # body: a query of `Maps`; this process answers it from the maps that it has. It does not travel
-    )
-    # Body: `TRANSACTION_COUNTS`, or none. The answer comes after a quorum has confirmed the leader, later than the request
-    # arrived, and has the log index that the leader has applied.
+    COPY_QUERY = 3  # body: a query of `Maps`, answered from this process's copies of the maps; never sent
+    # Body: `TRANSACTION_COUNTS`, or empty. The leader replies once a quorum has confirmed its leadership after the
+    # request arrived. The reply contains the leader's applied log index.
     KEEP_ALIVE = 4
     WAIT = 5  # body: a query that is answered when its condition holds (lock granted or released)
-    CALL = 6  # body: a call of another application's service. It travels as ServiceCall, not as WireRequest
-    LOCAL_QUERY = 7  # body: a query; one member answers from its own state. It travels as LocalQuery
-    FLUSH = 8  # no body; waits until a write of eventual maps is safe. It does not travel
+    CALL = 6  # body: a call to another application's service; sent as ServiceCall, not as WireRequest
+    LOCAL_QUERY = 7  # body: a query that one member answers from its own state; sent as LocalQuery
+    FLUSH = 8  # no body; waits until a write to eventual maps is safe; never sent
     TRANSFER = 16  # body: CBOR [term, member]; see `node.member.leadership.Leadership.transfer`
     BACKUP = 17  # body: CBOR [number of a piece, name of the backup]; see `node.member.backup.Backups.piece`
 
 
 class Piece(IntEnum):
-    """The first field of each piece of a backup. The pieces come in this order."""
+    """The type tag that starts each piece of a backup. The pieces appear in this order."""
 
     HEADER = 0  # cluster id, log index, date in ms
     STATE = 1  # bytes of a snapshot
-    EVENTS = 2  # position of the first one, events
+    EVENTS = 2  # the position of the first event, and the events
     EVENTUAL = 3  # [[map, key, state], ...]; a later state of a key replaces an earlier one
-    SHARDS = 4  # their number. Only in a file of several shards: it is the first piece, and each shard has the others
+    # The number of shards. Only in a file with several shards, where it precedes each shard's other pieces.
+    SHARDS = 4
 
 
 class ReplyStatus(IntEnum):
@@ -104,11 +105,11 @@ class CallStatus(IntEnum):
 
 
 class WireRequest(NamedTuple):
-    """One request of a session. COMMANDs are identified by (session, sequence)."""
+    """A single request from a session to the cluster. A COMMAND is uniquely identified by (session, sequence)."""
 
     request_id: int  # chosen by the sender to match the reply; never reused within an incarnation
     kind: int
-    session: int  # 0: the request opens one
+    session: int  # 0 if the request opens a session
     sequence: int  # 0, except for a COMMAND
     acknowledged: int  # the session has received the replies to all lower sequences
     body: bytes
@@ -116,16 +117,18 @@ class WireRequest(NamedTuple):
 
 class Requests(NamedTuple):
     requests: tuple[WireRequest, ...]
-    client: bytes = b""  # the route to the client for which a member passes them on; b"": the sender's own
+    client: bytes = b""  # the route to the client if a member is forwarding these requests, and otherwise b""
 
 
 BODY_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Of one request, call, or answer to a call."""
+"""The maximum body size of a request, a call, or the reply to a call."""
 
 NOTICE_ID: Final = 0
 """
-Wire: no request has this id. A reply with it is a notice, which the leader sends unasked: [0, session, sequence, token,
-demand] of an acquisition that holds its lock.
+The request id that marks a reply as an unsolicited notice from the leader.
+
+Wire: no request uses this id. The notice is [0, session, sequence, token, demand], for an acquisition that holds its
+lock.
 """
 
 
@@ -141,32 +144,40 @@ class Replies(NamedTuple):
 
 
 class LeaderInfo(NamedTuple):
-    """Tells clients the leader that the sender knows. Sent when a client attaches, and on every change."""
+    """
+    A message that informs a client of the current leader. A member sends it when the client attaches, and on every
+    change.
+    """
 
     term: int
-    leader: str  # "": unknown
+    leader: str  # "" if unknown
     endpoints: tuple[tuple[str, str], ...]  # (node id, endpoint) of every member
-    cluster_uuid: bytes  # empty: the sender is not in a cluster yet
+    cluster_uuid: bytes  # empty if the sender is not in a cluster yet
     has_few_clients: bool = False  # if the sender leads, the client may send its local queries there
 
 
 class ClientInfo(NamedTuple):
-    """A client's answer to a LeaderInfo. Also sent first if the client knows its cluster, and for each new session."""
+    """
+    A message in which a client identifies its cluster, session and process to a member.
+
+    A client sends it in response to `LeaderInfo`, for each new session, and as its first message if it already has a
+    cluster id.
+    """
 
     cluster_uuid: bytes
-    session: int  # 0: it has none
-    process: str  # that owns the session, as `system.identify_process` names it; "": unknown
+    session: int  # 0 if the client has no session
+    process: str  # the session's process, as named by `system.identify_process`; "" if unknown
     wants_log: bool  # the receiver is the member of this client's host
 
 
 class SessionsEnded(NamedTuple):
-    """From a member to the leader: it has proof that the processes of these sessions have ended."""
+    """A member's report to the leader that the processes that own these sessions have definitely exited."""
 
     sessions: tuple[int, ...]
 
 
 class LogLine(NamedTuple):
-    """A log record of a member's process, for the `logging` of one application on its host."""
+    """A log record that a member's process forwards to the `logging` module of one application on the same host."""
 
     level: int
     text: str
@@ -174,33 +185,45 @@ class LogLine(NamedTuple):
 
 
 class Announce(NamedTuple):
-    """First message on every connection between members. Sent again when its content changes."""
+    """
+    A message in which a member describes its cluster, disk and log to another member.
 
-    cluster_uuid: bytes  # empty: the sender is not in a cluster yet
+    It is the first message on every connection between members, and is sent again whenever its content changes.
+    """
+
+    cluster_uuid: bytes  # empty if the sender is not in a cluster yet
     disk_id: bytes
     members_digest: bytes  # of the founding members' names, which must be the same for a cluster to form
     wants_bootstrap: bool
     last_index: int  # highest position that the sender's log has reached, even if it was truncated since
     last_term: int
-    known_disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) as the sender knows them; b"": unknown
+    known_disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) as known to the sender; b"" if unknown
     remembered_term: (
         int  # highest position that the *receiver's* disk has acknowledged to the sender; 0, 0: none
     )
     remembered_index: int
-    wants_answer: bool  # the sender has no announcement of the receiver yet
-    backs: str  # the candidate that may form the cluster, for the sender; "": undecided, or already formed
+    wants_answer: bool  # the sender has not received the receiver's announcement yet
+    # The candidate that the sender supports to form the cluster; "" if undecided or already formed.
+    backs: str
 
 
 class Profile(NamedTuple):
-    """How well the sender can lead, and which commands it knows. Sent before each Announce, and when it changes."""
+    """
+    A message that describes a member's suitability as leader and the features that it supports.
+
+    It is sent before each `Announce`, and whenever it changes.
+    """
 
     priority: int
-    is_fit: bool  # False: it keeps stalling, or is closing
+    is_fit: bool  # False if the sender keeps stalling, or is closing
     features: tuple[Feature, ...]
 
 
 class Form(NamedTuple):
-    """From the candidate that forms the cluster: join it, if your disk is empty and listed here."""
+    """
+    An invitation from the candidate that is forming a new cluster. The receiver joins if its disk is empty and is
+    listed.
+    """
 
     cluster_uuid: bytes
     disks: tuple[tuple[str, bytes], ...]
@@ -208,36 +231,43 @@ class Form(NamedTuple):
 
 class MemberList(NamedTuple):
     """
-    The members as the sender knows them. It is also the only answer that a node without a member record gets.
+    A message containing the sender's view of the cluster's membership.
 
-    Members send it to each other only after a change of members, or if one of them lacks an endpoint.
+    Members exchange it only after a membership change, or when one of them lacks an endpoint. It is also the only reply
+    that is sent to a node that has no member record.
     """
 
     cluster_uuid: bytes
     founders: tuple[tuple[str, bytes], ...]  # as in Form
     version: int
     records: tuple[MemberRecord, ...]
-    endpoints: tuple[tuple[str, str], ...]  # (node id, where the sender looks for it)
+    endpoints: tuple[tuple[str, str], ...]  # (node id, the endpoint that the sender uses for it)
 
 
 class Refusal(NamedTuple):
-    """The sender does not accept the receiver. The receiver stops and shows `message`."""
+    """
+    A message stating that the sender does not accept the receiver. The receiver stops, and reports `message` as the
+    reason.
+    """
 
     code: str
     message: str
 
 
 class MemberStatus(NamedTuple):
-    """Sent by each member to the leader about once a second, for status, lag, the date and free space."""
+    """
+    A member's report of its progress, clock, delays and free disk space, which it sends to the leader about once a
+    second.
+    """
 
     applied_index: int
     wall_ms: int
     late_ms: int  # longest delay of the node thread since the last report
-    room_bytes: int  # for new events on its disk
+    room_bytes: int  # the disk space available for new events
 
 
 class SnapshotChunk(NamedTuple):
-    """A piece of a snapshot file, sent on the bulk lane in order. At most 256 KiB of data."""
+    """A message carrying up to 256 KiB of a snapshot file. The chunks are sent in order on the bulk lane."""
 
     term: int
     meta: SnapshotMeta
@@ -247,17 +277,23 @@ class SnapshotChunk(NamedTuple):
 
 
 class SnapshotAck(NamedTuple):
-    """The receiver's progress: the next offset that it needs; `size` when the snapshot is complete and durable."""
+    """
+    An acknowledgement that reports the progress of a snapshot transfer.
+
+    `offset` is the next byte that the receiver needs. It equals the snapshot's size once the snapshot is complete and
+    durable.
+    """
 
     term: int
     index: int  # type: ignore[assignment]  # of the snapshot; hides tuple.index()
     offset: int
     is_refused: bool  # stop sending: the receiver has a newer state, or the transfer failed
-    lacks: int = 0  # it has all of the snapshot, and now needs the events from this position on; 0: none
+    # The snapshot is complete, but the events from this position on are missing; 0 if none are.
+    lacks: int = 0
 
 
 class EventsChunk(NamedTuple):
-    """Events of streams that a snapshot needs, sent on the bulk lane."""
+    """A message carrying stream events that a snapshot depends on. It is sent on the bulk lane."""
 
     term: int
     index: int  # type: ignore[assignment]  # of the snapshot; hides tuple.index()
@@ -266,19 +302,19 @@ class EventsChunk(NamedTuple):
 
 
 class EventsQuery(NamedTuple):
-    """A member asks another one for events that are damaged on its own disk."""
+    """A request to another member for intact copies of events that are damaged on the sender's disk."""
 
     position: int
 
 
 class EventsReply(NamedTuple):
     position: int
-    events: tuple[bytes, ...]  # none: the sender has no intact event at this position
+    events: tuple[bytes, ...]  # empty if the sender has no intact event at this position
 
 
 class StatusQuery(NamedTuple):
     request_id: int
-    checks_events: bool = False  # the member first begins to check all its events, at full speed
+    checks_events: bool = False  # if True, the member first starts verifying all its events at full speed
 
 
 class StatusReply(NamedTuple):
@@ -287,17 +323,20 @@ class StatusReply(NamedTuple):
 
 
 class Serving(NamedTuple):
-    """An application accepts calls on this connection. Sent every few seconds to every connected member."""
+    """
+    An announcement that an application accepts calls on this connection, sent every few seconds to each connected
+    member.
+    """
 
-    session: int  # the application's; 0: it no longer accepts calls
+    session: int  # the application's session, or 0 if it no longer accepts calls
 
 
 class RoutedCall(NamedTuple):
-    """A call of one application to another. At most two members pass it on."""
+    """A call from one application to another, which is forwarded by at most two members."""
 
     call_id: int  # chosen by the sender; rises on each connection
     target: int  # session of the called application
-    caller: int  # session of the calling application; 0: it has none now
+    caller: int  # session of the calling application, or 0 if it currently has none
     budget_ms: int  # after this time the caller no longer waits
     body: bytes
 
@@ -313,7 +352,7 @@ WAIT_MS: Final = 1000
 
 
 class LocalQuery(NamedTuple):
-    """A query for the receiving member's own state, see `node.member.local_queries`."""
+    """A query that the receiving member answers from its own state. See `node.member.local_queries`."""
 
     number: int  # chosen by the sender; rises on each connection
     applied_index: int  # the receiver must have applied this entry before it answers
@@ -322,22 +361,31 @@ class LocalQuery(NamedTuple):
 
 class LocalReply(NamedTuple):
     number: int
-    body: bytes  # the machine's reply; empty: the sender cannot tell now, ask another member
+    # The machine's reply; empty if the sender cannot answer now and another member should be asked.
+    body: bytes
 
 
 class GossipQuery(NamedTuple):
-    """Which keys of eventual maps have changed? Answered as soon as there are some, or after a while without any."""
+    """
+    A request for the keys of eventual maps that have changed.
 
-    number: int  # of this query, for its reply
+    The receiver replies as soon as there are changes, or after `wait_ms` if there are none.
+    """
+
+    number: int  # identifies this query in its reply
     wait_ms: int  # answer after this time, even if there is nothing new
     run: int  # of the sender's process
-    since: Place  # up to which the sender has the changes of the receiver; 0, 0: it has none
-    maps: tuple[bytes, ...]  # only these; empty: all
-    seen: tuple[Place, ...]  # up to which it has those of other members
+    since: Place  # how far the sender has received the receiver's changes; (0, 0) if it has none
+    maps: tuple[bytes, ...]  # the maps to report on, or empty for all maps
+    seen: tuple[Place, ...]  # how far the sender has received the changes of other members
 
 
 class GossipReply(NamedTuple):
-    """Some changes, and where the next query goes on. See `coordlib.node.gossip` for the times."""
+    """
+    The reply to a `GossipQuery`, with a batch of changes and the position at which the next query should continue.
+
+    The time fields are explained in `coordlib.node.gossip`.
+    """
 
     number: int  # of the query
     time_ms: int  # now
@@ -347,8 +395,8 @@ class GossipReply(NamedTuple):
     is_complete: bool  # there are no more changes
     changes: tuple[KeyChange, ...]
     is_flushing: bool  # to a member: a flush waits until the sender's changes are safe
-    safe: Place  # of a member: up to which the receiver's changes are on a disk
-    elsewhere: Usage  # of a member: its memory for the maps that the query has not named
+    safe: Place  # from a member: how far the receiver's changes are stored on disk
+    elsewhere: Usage  # from a member: the memory used by the maps that the query did not name
 
 
 NodeMessage: TypeAlias = (

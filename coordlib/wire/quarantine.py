@@ -1,6 +1,7 @@
-"""Quarantine for peers that keep failing authentication, and a limit on how often a problem is logged.
+"""
+Quarantine for peers that keep failing authentication, and rate limiting for log messages.
 
-Pure: the caller passes `now_ms`, the milliseconds of any monotonic clock. The logging itself happens elsewhere.
+This module does no I/O. The caller passes `now_ms` from any monotonic clock, and does the logging itself.
 """
 
 from __future__ import annotations
@@ -15,21 +16,21 @@ WINDOW_MS: Final = 10_000
 """`FAILURES_MAX` failures within this time start a quarantine."""
 QUARANTINE_MS: Final = 30_000
 PEERS_MAX: Final = 1024
-"""More peers are not kept. The one with the oldest failure is dropped first."""
+"""The maximum number of peers to track. At the limit, the peer whose last failure is the oldest is dropped."""
 
 
 class Quarantine:
-    """Tells which peers keep failing authentication. A *peer* is any string that identifies the source."""
+    """A tracker that temporarily blocks peers after repeated authentication failures. A *peer* is any identifying string."""
 
     __slots__ = ("_failures", "_until_ms")
 
     def __init__(self) -> None:
-        self._failures: dict[str, deque[int]] = {}  # their times; the peer that has failed last is at the end
+        self._failures: dict[str, deque[int]] = {}  # failure times by peer; the most recent peer is last
         # The end of each quarantine. Invariant: its peer is in `_failures`.
         self._until_ms: dict[str, int] = {}
 
     def record(self, peer: str, now_ms: int) -> bool:
-        """Count one failed authentication. Return True if it starts a quarantine of the peer."""
+        """Record a failed authentication by `peer`. Return True if this failure puts the peer into quarantine."""
         failures = self._failures[peer] = self._failures.pop(peer, deque(maxlen=FAILURES_MAX))
         if len(self._failures) > PEERS_MAX:
             forgotten = next(iter(self._failures))
@@ -45,16 +46,16 @@ class Quarantine:
         return True
 
     def is_quarantined(self, peer: str, now_ms: int) -> bool:
-        """Whether to drop all input of this peer unread."""
+        """Return True if `peer` is in quarantine, in which case its input should be dropped unread."""
         return now_ms < self._until_ms.get(peer, now_ms)
 
 
 class LogLimiter:
     """
-    Limits how often the same problem is logged.
+    A rate limiter for repeated log messages.
 
-    The first occurrence of a key is logged at once, later ones at most once in an interval, with their count.
-    At most `keys_max` keys are kept; the one that was logged longest ago is dropped first.
+    The first occurrence of a key is logged immediately. Later occurrences are logged at most once per interval, with a
+    count. At most `keys_max` keys are tracked, and the key that was logged longest ago is evicted first.
     """
 
     __slots__ = ("_interval_ms", "_keys_max", "_logged")
@@ -65,7 +66,7 @@ class LogLimiter:
         self._logged: dict[str, list[int]] = {}  # key -> [time of the last log line, occurrences since]
 
     def limit(self, key: str, text: str, now_ms: int) -> str | None:
-        """Return the text to log now, or None."""
+        """Count an occurrence of `key`. Return the text to log, or None if the message should be suppressed."""
         record = self._logged.get(key)
         if record is None:
             while len(self._logged) >= self._keys_max:

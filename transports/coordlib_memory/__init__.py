@@ -1,7 +1,8 @@
-"""A transport within one process, without sockets: for `coordlib.local()` and for tests.
+"""
+An in-process transport that needs no sockets, for `coordlib.local()` and for tests.
 
-Endpoints are `memory://name`. `MemoryTransport` implements the whole contract of `coordlib.transport.base`:
-bounded queues, events for connections, routes that end, and keys that must match.
+Endpoints have the form `memory://name`. `MemoryTransport` implements the whole contract of `coordlib.transport.base`,
+including bounded queues, connection events, routes that end, and key checks.
 """
 
 from coordlib_memory.transport import MemoryTransport

@@ -1,10 +1,11 @@
-"""The memory transport: a transport puts frames directly into the inbox of another one in the same process.
+"""
+The memory transport, which puts frames directly into the inbox of another transport in the same process.
 
-One lock, the hub's, guards everything except `wake`. `poll` waits without it. The hub is the only global state; it
-plays the part of the network.
+The hub stands in for the network, and is the only global state. Its lock guards everything except `wake`, and is not
+held while `poll` waits.
 
-Frames are passed, not copied. Frames that were sent before a connection ended are still delivered, before the
-event of its end, and none after it.
+Frames are passed by reference rather than copied. Frames that were sent before a connection ended are still delivered,
+and always before the event that reports the end.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from coordlib.transport.base import (
 
 __all__ = ["BYTES_MAX", "FRAMES_MAX", "MemoryTransport"]
 
-FRAMES_MAX: Final = 1000  # most frames that one poll returns
-BYTES_MAX: Final = 8 * 1024 * 1024  # most bytes that one poll returns, roughly
+FRAMES_MAX: Final = 1000  # the maximum number of frames that one poll returns
+BYTES_MAX: Final = 8 * 1024 * 1024  # the approximate maximum number of bytes that one poll returns
 
 _SCHEME: Final = "memory://"
 _WAIT_SECONDS_MAX: Final = 3600.0
@@ -50,7 +51,7 @@ _COUNTERS: Final = (
 
 
 class _Queue:
-    """Counts the frames of one direction of a link that are in the other end's inbox."""
+    """A bounded count of the frames that were sent in one direction of a link and are still in the receiver's inbox."""
 
     __slots__ = ("count", "count_max")
 
@@ -60,7 +61,7 @@ class _Queue:
 
 
 class _Port:
-    """The part of a transport that the hub and other transports reach: its inbox, its routes and its counters."""
+    """The state that a transport exposes to the hub and to other transports: its inbox, routes and counters."""
 
     def __init__(self, settings: TransportSettings) -> None:
         self.settings = settings
@@ -76,7 +77,7 @@ class _Port:
             pass  # it is already ringing
 
     def deliver(self, event: TransportEvent, queue: _Queue | None = None) -> bool:
-        """Add an event to the inbox. Return False if it belongs to a queue that is full."""
+        """Add an event to the inbox and wake the poller. Return False, without adding the event, if `queue` is full."""
         if queue is not None:
             if queue.count >= queue.count_max:
                 return False
@@ -96,7 +97,10 @@ class _Port:
 
 
 class _Link:
-    """One connection, from `connect` to `disconnect`. `acceptor` is the other end while there is one."""
+    """
+    An in-memory connection, which exists from `connect` until `disconnect`. `acceptor` is None while it is not
+    connected.
+    """
 
     def __init__(self, dialler: _Port, connection: int, endpoint: str, queue_max: int) -> None:
         self.dialler = dialler
@@ -111,7 +115,7 @@ class _Link:
 
 
 class _Hub:
-    """The network: it knows all listeners, and connects and disconnects links. Callers must hold `lock`."""
+    """The simulated network, which tracks all listeners and connects links to them. Callers must hold `lock`."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -133,7 +137,7 @@ class _Hub:
             self.dial(link)
 
     def dial(self, link: _Link) -> None:
-        """Connect a link to the listener at its endpoint, or make it wait for one."""
+        """Connect a link to the listener at its endpoint, or queue the link until a suitable listener appears."""
         acceptor = self.listeners.get(link.endpoint)
         if acceptor is None or not link.dialler.shares_key_with(acceptor):
             # The keys of a transport never change, so only another listener can help.
@@ -162,7 +166,7 @@ class _Hub:
             waiting.remove(link)
 
     def drop(self, link: _Link) -> None:
-        """End a link from the acceptor's side. The dialler is notified, and reconnects."""
+        """Break a link from the acceptor's side. The connecting side is notified, and reconnects."""
         self.unlink(link)
         link.dialler.counters["connection_lost"] += 1
         link.dialler.deliver(ConnectionDown(link.connection))
@@ -174,10 +178,10 @@ _hub: Final = fork.PerProcess(_Hub)
 
 class MemoryTransport:
     """
-    See `coordlib.transport.base.FrameTransport`.
+    A `coordlib.transport.base.FrameTransport` that connects nodes within a single process.
 
-    `settings.keys` are only compared. Two transports connect if they have a set of keys in common, or if
-    neither has any. Otherwise the handshake fails as with a wrong key.
+    Nothing is encrypted, and `settings.keys` are only compared. Two transports can connect if they have a set of keys
+    in common, or if neither has any keys. Otherwise the handshake fails with the reason "wrong-key".
     """
 
     needs_keys = False  # nothing leaves the process
@@ -196,7 +200,10 @@ class MemoryTransport:
     # -- opening -----------------------------------------------------------------------------------
 
     def bind(self, endpoint: str) -> str:
-        """Accept connections at `memory://name`. `memory://*` and `memory://` choose a free name."""
+        """
+        Accept connections at `memory://name`, and return the endpoint. `memory://*` and `memory://` pick an unused
+        name.
+        """
         if not endpoint.startswith(_SCHEME):
             raise StartError(f"cannot listen at {endpoint}: write memory://some-name", endpoint=endpoint)
         self._check_open()
@@ -238,7 +245,7 @@ class MemoryTransport:
 
     def send(self, connection: int, frame: bytes) -> bool:
         """
-        Queue a frame. Return False if not connected or the queue is full.
+        Queue a frame on an outgoing connection. Return False if the connection is down or its queue is full.
 
         Raises:
             LocalProtocolError: The frame is empty or larger than `frame_size_bytes_max`.
@@ -255,10 +262,10 @@ class MemoryTransport:
 
     def reply(self, route: bytes, frame: bytes) -> bool:
         """
-        Queue a frame to the other end of a route. Return False if the route has ended or its queue is full.
+        Queue a frame for the peer on `route`. Return False if the route has ended or its queue is full.
 
         Raises:
-            LocalProtocolError: As for `send`.
+            LocalProtocolError: The frame is empty or larger than `frame_size_bytes_max`.
         """
         with self._hub.lock:
             link = self._port.routes.get(route)
@@ -308,7 +315,8 @@ class MemoryTransport:
         return events
 
     def wake(self) -> None:
-        # Without the hub's lock. A signal handler may interrupt this, and wait for the thread that polls.
+        # Do not take the hub's lock, because a signal handler may interrupt this method and wait for the polling
+        # thread.
         self._is_woken = True
         self._port.ring()
 

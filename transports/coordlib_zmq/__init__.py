@@ -1,8 +1,9 @@
-"""The transport over ZeroMQ, with CURVE encryption: one DEALER for each connection, one ROUTER for all peers.
+"""
+The ZeroMQ transport with CURVE encryption. It uses one DEALER per outgoing connection, and one ROUTER for all peers.
 
-Where to begin: `transport.py` holds the loop. `listen.py` opens addresses, `zap.py` admits client keys,
-`monitor.py` reads libzmq's reports about connections, and `raw.py` works on the TCP connections themselves
-where libzmq has no option. No module decodes frames.
+Start reading at `transport.py`, which contains the event loop. `listen.py` binds addresses, `zap.py` admits client
+keys, `monitor.py` reads libzmq's connection events, and `raw.py` operates directly on the TCP connections where libzmq
+has no suitable option. None of these modules decodes frames.
 """
 
 from coordlib_zmq.transport import ZmqTransport

@@ -40,11 +40,11 @@ __all__ = [
 ]
 
 KEY_ATTEMPTS: Final = 8
-"""Handshakes without a pause between them. With two listeners, all of them reach the wrong one in 1 of 256 cases."""
+"""The number of handshakes to try without pausing. With two listeners, all reach the wrong listener in 1 of 256 cases."""
 
 
 class Endpoint(NamedTuple):
-    """`tcp` with host and port, or `ipc` with a path."""
+    """A parsed endpoint, which is either `tcp` with a host and port, or `ipc` with a path."""
 
     scheme: str
     host: str
@@ -57,7 +57,7 @@ class Endpoint(NamedTuple):
 
     @property
     def is_name(self) -> bool:
-        """Whether the host must be looked up."""
+        """True if the host is a name that must be resolved, rather than a numeric address or `*`."""
         return (
             self.scheme == "tcp"
             and self.host != "*"
@@ -73,10 +73,10 @@ class Endpoint(NamedTuple):
 
 def parse_endpoint(endpoint: str) -> Endpoint:
     """
-    Parse `tcp://host:port`, `tcp://[v6 address]:port` or `ipc://path`.
+    Parse an endpoint of the form `tcp://host:port`, `tcp://[v6 address]:port` or `ipc://path`.
 
     Raises:
-        ConfigError: The endpoint has another form.
+        ConfigError: The endpoint has none of these forms.
     """
     scheme, separator, rest = endpoint.partition("://")
     if separator and scheme == "ipc" and rest:
@@ -97,10 +97,12 @@ def parse_endpoint(endpoint: str) -> Endpoint:
 
 def short_endpoint(endpoint: str, cleanup: contextlib.ExitStack) -> str:
     """
-    Return the same endpoint, with an `ipc` path that is short enough for the system. It works until `cleanup` is closed.
+    Return an equivalent endpoint whose `ipc` path fits the system's length limit for socket paths.
+
+    The result stays valid until `cleanup` is closed. Other kinds of endpoint are returned unchanged.
 
     Raises:
-        ConfigError: The path is long, and its folder does not exist.
+        ConfigError: The path is too long, and its directory does not exist.
     """
     if not endpoint.startswith("ipc://"):
         return endpoint
@@ -111,7 +113,7 @@ def short_endpoint(endpoint: str, cleanup: contextlib.ExitStack) -> str:
 
 
 def is_other_end(where: Endpoint, twin: socket.socket) -> bool:
-    """Whether a socket is connected to this endpoint. A host name matches every address."""
+    """Return True if the socket `twin` is connected to the endpoint `where`. A host name matches any address."""
     peer = twin.getpeername()
     if isinstance(peer, str):  # a Unix socket
         # The listener may have another path to the same folder: see `short_endpoint`.
@@ -125,7 +127,8 @@ def is_other_end(where: Endpoint, twin: socket.socket) -> bool:
 
 def addresses_of(where: Endpoint) -> list[Endpoint]:
     """
-    Return where to listen for this endpoint: at all addresses of a host name, or at both versions of IP for `*`.
+    Return the addresses to bind for an endpoint. A host name expands to all its addresses, and `*` covers IPv4 and
+    IPv6.
 
     Raises:
         socket.gaierror: The host name has no address, or the name server does not answer.
@@ -139,22 +142,22 @@ def addresses_of(where: Endpoint) -> list[Endpoint]:
 
 
 def can_share_port(where: Endpoint) -> bool:
-    """Whether the kernel distributes the connections of a port among several listeners."""
+    """Return True if the kernel can distribute this endpoint's connections among several listening sockets."""
     return system.CAN_SHARE_PORTS and where.scheme == "tcp"
 
 
 def share_port(where: Endpoint, count: int) -> tuple[list[socket.socket], int]:
     """
-    Open `count` listening sockets on the same port. Return them and the port.
+    Open `count` listening sockets on the same port, and return the sockets and the port number.
 
     Raises:
-        OSError: From bind(2). A port that another process uses is refused, although ours could share it.
+        OSError: bind(2) failed. A port that another process is using is refused, even if it could be shared.
     """
     family = socket.AF_INET6 if where.is_ipv6 else socket.AF_INET
     host, port = where.host, where.port
     if port:
-        # SO_REUSEPORT would also share the port with another process of this user, such as a node that was
-        # started twice. A socket without it is refused then, as with a single key.
+        # SO_REUSEPORT would also share the port with another process of this user, such as a node that was started
+        # twice. Binding a probe without that option fails in this case, just as it does with a single key.
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, port))
@@ -178,12 +181,12 @@ def share_port(where: Endpoint, count: int) -> tuple[list[socket.socket], int]:
 
 def clear_stale_path(path: str) -> None:
     """
-    Remove the socket file of a dead process, so that the path can be bound.
+    Remove a socket file that a dead process has left behind, so that the path can be bound.
 
-    libzmq itself would remove any file, even the socket of a live process.
+    This check is needed because libzmq would remove any file at the path, even the socket of a live process.
 
     Raises:
-        StartError: A process listens there, or the file is not a socket.
+        StartError: A process is listening at the path, or the file is not a socket.
     """
     try:
         mode = os.stat(path).st_mode
@@ -205,13 +208,13 @@ def clear_stale_path(path: str) -> None:
 
 
 def remove_path(path: str) -> None:
-    """Remove the socket file of a listener that is about to close. libzmq leaves it behind."""
+    """Remove the socket file of a listener that is about to close, because libzmq would leave it behind."""
     with contextlib.suppress(OSError):  # the next start can handle a stale file
         os.unlink(path)
 
 
 def start_error(endpoint: str, cause: OSError | zmq.ZMQError) -> StartError:
-    """Explain why a node cannot listen at an address, and what to do."""
+    """Return a `StartError` that explains why binding `endpoint` failed and how to fix it."""
     code = cause.errno
     if isinstance(cause, socket.gaierror):
         why = (

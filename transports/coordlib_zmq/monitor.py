@@ -1,4 +1,4 @@
-"""libzmq's reports about the connections of one socket, in the order of their occurrence."""
+"""Access to the connection events that libzmq reports for a socket, in the order in which they occur."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _HEADER: Final = struct.Struct("=HI")  # event, value; the second frame is the e
 
 
 class Monitor:
-    """The event stream of one socket. Reading it never blocks."""
+    """A non-blocking reader of the connection events that libzmq reports for one socket."""
 
     __slots__ = ("_pair", "fileno")
 
@@ -60,8 +60,8 @@ class Monitor:
         watched.monitor(address, mask)
         pair = context.socket(zmq.PAIR)
         pair.setsockopt(zmq.LINGER, 0)
-        # No limit: libzmq's I/O thread would block at it, inside the monitored socket, and a close() of that
-        # socket would wait for it forever.
+        # Use no limit, because libzmq's I/O thread would block inside the monitored socket on reaching it, and closing
+        # that socket would then wait forever.
         pair.setsockopt(zmq.RCVHWM, 0)
         pair.connect(address)
         # libzmq signals the descriptor only after a reader has once found the socket empty.
@@ -70,7 +70,7 @@ class Monitor:
         self.fileno: int = pair.getsockopt(zmq.FD)  # type: ignore[assignment]
 
     def events(self) -> Iterator[tuple[int, int]]:
-        """Yield (event, value) until there is none. Afterwards the descriptor signals the next event."""
+        """Yield all pending (event, value) pairs. Once they are exhausted, `fileno` becomes readable on the next event."""
         recv = self._pair.recv
         while True:
             try:
@@ -86,7 +86,7 @@ class Monitor:
 
 
 def failure_reason(event: int, value: int, *, is_ours: bool) -> str:
-    """Return the reason of a failed handshake, for HandshakeFailed, as far as libzmq reports it."""
+    """Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as the event allows."""
     if event == _FAILED_AUTH:
         return "refused-key"
     if event == _FAILED_PROTOCOL:

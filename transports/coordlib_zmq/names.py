@@ -1,8 +1,8 @@
 """
-Addresses of host names, looked up in threads of their own.
+Host name resolution in background threads.
 
-A name server that is down takes many seconds to fail. libzmq would look names up in its only I/O thread, so no connection
-would move a frame for so long. Therefore it gets numeric addresses only.
+A lookup takes many seconds to fail when the name server is down. libzmq would resolve names in its only I/O thread,
+which would stall every connection for that time, so it is only ever given numeric addresses.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ __all__ = ["Names", "find_addresses"]
 
 def find_addresses(host: str) -> tuple[str, ...]:
     """
-    Return the IPv4 and IPv6 addresses of a host, the preferred one first. Waits for the name server.
+    Resolve a host name, and return its IPv4 and IPv6 addresses in order of preference. This blocks.
 
     Raises:
-        socket.gaierror: There is none, or the name server does not answer.
+        socket.gaierror: The host has no address, or the name server does not answer.
     """
-    # As bytes: for a str, Python imports a codec in this thread. After a fork meanwhile, the child would wait for it for ever.
+    # Pass bytes, because a str makes Python import a codec in this thread. A child that was forked during the import
+    # would wait for it forever.
     name = host.encode() if host.isascii() else host
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
@@ -33,11 +34,12 @@ def find_addresses(host: str) -> tuple[str, ...]:
 
 class Names:
     """
-    The last good answer for each host. Only the polling thread calls its methods.
+    A background resolver that caches the last successful lookup of each host. Only the polling thread may call its
+    methods.
 
     Attributes:
-        known: Host -> its addresses.
-        fileno: Becomes readable when a lookup has ended, until `clear`.
+        known: The addresses of each host that has been resolved.
+        fileno: A descriptor that becomes readable when a lookup finishes, and stays readable until `clear` is called.
     """
 
     def __init__(self) -> None:
@@ -48,7 +50,7 @@ class Names:
         self.clear = self._waker.clear
 
     def look_up(self, host: str) -> None:
-        """Begin a lookup, unless one is under way."""
+        """Start resolving `host` in a background thread, unless a lookup of that host is already in progress."""
         if host in self._asked:
             return
         self._asked.add(host)
@@ -58,14 +60,14 @@ class Names:
             self._end(host)
 
     def is_asked(self, host: str) -> bool:
-        """Whether a lookup is under way."""
+        """Return True if a lookup of `host` is in progress."""
         return host in self._asked
 
     def _ask(self, host: str) -> None:
         try:
             self.known[host] = find_addresses(host)
         except OSError:
-            pass  # the last good answer stays
+            pass  # keep the result of the last successful lookup
         finally:
             self._end(host)
 

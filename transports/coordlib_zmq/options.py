@@ -1,4 +1,4 @@
-"""Socket options from the transport's settings, and checks of settings that libzmq would misunderstand."""
+"""Translation of the transport's settings to socket options, and checks for settings that libzmq would misinterpret."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ __all__ = ["BACKLOG", "FRAME_OVERHEAD", "check", "set_dealer_options", "set_rout
 
 BACKLOG: Final = 512
 
-# Bytes that CURVE adds to a frame: at most 9 for the ZMTP header and 33 for the MESSAGE command. libzmq
-# compares the sum with MAXMSGSIZE and closes the connection without a reason. So its limit is a little above
-# ours: it delivers frames that are slightly too large, and we count them.
+# The bytes that CURVE adds to a frame: at most 9 for the ZMTP header and 33 for the MESSAGE command. libzmq compares
+# the total with MAXMSGSIZE, and closes the connection without giving a reason. Its limit is therefore set a little
+# above ours, so that it delivers slightly oversized frames and we can count them.
 FRAME_OVERHEAD: Final = 42
 _OVERSIZE_SLACK: Final = 64 * 1024
 
@@ -28,7 +28,7 @@ _ROUTER_HEARTBEAT_FACTOR: Final = 5
 
 
 def set_router_options(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
-    """Set all options of an accepting socket except its key. Call it before bind, which reads them."""
+    """Set all options of an accepting socket except its key. Call this before binding, which is when libzmq reads them."""
     heartbeat_ms = _ROUTER_HEARTBEAT_FACTOR * settings.heartbeat_interval_ms
     _set_options(socket, settings, settings.control_queue_frames_max, heartbeat_ms)
     for option, value in (
@@ -50,7 +50,7 @@ def set_dealer_options(
     queue_frames_max: int,
     is_ipv6: bool,
 ) -> None:
-    """Set all options of a connecting socket. Call it before connect, which reads them."""
+    """Set all options of a connecting socket. Call this before connecting, which is when libzmq reads them."""
     _set_options(socket, settings, queue_frames_max, settings.heartbeat_interval_ms)
     for option, value in (
         (zmq.IMMEDIATE, 1),  # queue nothing before the connection is up
@@ -87,10 +87,10 @@ def _set_options(
 
 def check(settings: TransportSettings) -> None:
     """
-    Check settings that libzmq would accept silently, or that would allow clients without keys.
+    Reject invalid settings that libzmq would silently accept, and settings that would admit clients without keys.
 
     Raises:
-        ConfigError: The message names the setting.
+        ConfigError: A setting is invalid. The message names the setting.
     """
     if not settings.keys:
         raise ConfigError(

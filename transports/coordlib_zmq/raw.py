@@ -1,12 +1,13 @@
-"""The operating system's side of connections, for everything that libzmq has no option for.
+"""
+Direct access to the operating system's sockets, for the things that libzmq has no option for.
 
-libzmq does not limit the number of frames in a message, nor the memory that they take before the last one has
-arrived. It cannot close one peer of a ROUTER, and it leaves its descriptors open in a forked child. This
-module does these things on the connection's own descriptor, whose number libzmq reports.
+libzmq limits neither the number of frames in a message nor the memory that they occupy before the last frame arrives.
+It cannot disconnect a single peer of a ROUTER, and it leaves its descriptors open in a forked child. This module fills
+those gaps by working on each connection's own descriptor, whose number libzmq reports.
 
-Rule: a number does not identify a connection. libzmq may have closed the descriptor, and the system may have
-reused its number. So every function works on a duplicate, and compares its inode first. Where sockets have no
-inode, `system.identify_socket` gives a replacement.
+A descriptor number alone does not identify a connection, because libzmq may have closed the descriptor and the system
+may have reused the number. Every function therefore works on a duplicate, and checks its inode first. On systems where
+sockets have no inode, `system.identify_socket` provides a substitute.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 class RawConnection:
     """
-    One TCP or Unix connection, and the number of bytes received on it that are not yet delivered as frames.
+    A TCP or Unix connection underneath libzmq, with a count of the bytes received but not yet delivered as frames.
 
-    The owner adds the size of every frame, with its overhead, to `delivered`.
+    The owner must add the size of every frame it receives, including the overhead, to `delivered`.
     """
 
     __slots__ = (
@@ -64,14 +65,15 @@ class RawConnection:
         self._is_tcp = is_tcp
 
     def take_delivered(self) -> int:
-        """Subtract the delivered bytes from `undelivered`, and return the rest."""
-        # The result can be negative: some of these bytes arrived after the last sample. The next one adds them.
+        """Subtract the bytes delivered since the last call from `undelivered`, and return the new value."""
+        # The result can be negative if some of these bytes arrived after the last sample. The next sample corrects
+        # that.
         self.undelivered -= self.delivered
         self.delivered = 0
         return self.undelivered
 
     def sample(self, now: float) -> None:
-        """Add the bytes that libzmq has read since the last sample. Works only for TCP on Linux."""
+        """Add the bytes that libzmq has read since the last sample to `undelivered`. This only works for TCP on Linux."""
         elapsed = now - self.sampled_at
         self.sampled_at = now
         if not self._is_tcp:
@@ -92,7 +94,7 @@ class RawConnection:
         self.undelivered = max(0, self.undelivered + grown)
 
     def traffic(self) -> tuple[int, int] | None:
-        """Return the number of bytes that the peer has acknowledged and sent, or None if that is unknown."""
+        """Return the numbers of bytes (acknowledged by the peer, received from the peer), or None if they are unavailable."""
         twin = self._twin() if self._is_tcp else None
         if twin is None:
             return None
@@ -104,7 +106,7 @@ class RawConnection:
             twin.close()
 
     def cut(self) -> bool:
-        """Shut the connection down; libzmq then sees its end. Return False if it had ended already."""
+        """Shut down the connection, so that libzmq detects a disconnect. Return False if it was already closed."""
         twin = self._twin()
         if twin is None:
             return False
@@ -131,10 +133,10 @@ class RawConnection:
 
 def identify(fd: int, belongs: Callable[[socket.socket], bool], now: float) -> RawConnection | None:
     """
-    Return the connection behind a descriptor number, or None if it is not ours, or no longer.
+    Return a `RawConnection` for the descriptor `fd`, or None if the descriptor is closed or is not one of our sockets.
 
     Args:
-        belongs: Decides by the socket's addresses whether it is ours.
+        belongs: Returns True if a socket is ours, judging by its addresses.
     """
     try:
         with system.duplicate_socket(fd) as twin:
@@ -148,10 +150,10 @@ def identify(fd: int, belongs: Callable[[socket.socket], bool], now: float) -> R
 
 def close_inherited(inodes: Collection[int], belongs: Callable[[socket.socket], bool]) -> None:
     """
-    Replace every inherited descriptor of ours by /dev/null.
+    Replace each of the transport's sockets with /dev/null in a forked child.
 
-    While a forked child keeps them open, the parent's death closes no connection, and its port stays in use.
-    The numbers stay allocated, so that inherited objects cannot damage new descriptors.
+    If the child kept them open, the connections would survive the parent's death and its port would stay in use. The
+    descriptor numbers stay allocated, so that inherited objects cannot interfere with newly opened descriptors.
     """
     for fd in system.open_descriptors():
         try:

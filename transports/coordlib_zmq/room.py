@@ -1,8 +1,8 @@
 """
-The limits on accepted connections, and on the data that they may send before they have shown a key.
+Limits on the number of accepted connections, and on the data that a peer may send before it has authenticated.
 
-libzmq accepts all connections on a thread of its own, and buffers a handshake command of any size up to that of a frame. So
-both limits are enforced afterwards, by closing connections.
+libzmq accepts every connection on its own thread, and buffers a handshake command of any size up to the frame limit.
+Both limits can therefore only be enforced afterwards, by closing connections.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ _CHECK_SECONDS_PER_CONNECTION: Final = 0.0001  # keeps the checks to a small sha
 
 class Room:
     """
-    Decides which accepted connection to close when there are too many.
+    The policy that decides which accepted connection to close when there are too many.
 
-    A *stranger* is a connection that has sent no frame yet, so it has shown no key. If there are too many of them, the
-    oldest is closed: an honest peer sends its first frame within moments. Others are never closed to make room.
+    A *stranger* is a connection that has not sent a frame yet, and so has not proved that it has a key. When there are
+    too many, the oldest stranger is closed, because an honest peer sends its first frame almost immediately. Other
+    connections are never closed to make room.
 
     Args:
-        descriptors: The number of files that this process can open. Clients take at most half of them, and all
-            connections three quarters.
+        descriptors: The number of files that this process can open. Clients may use at most half of them, and all
+            connections together at most three quarters.
     """
 
     __slots__ = ("_clients_max", "_connections_max", "_strangers", "_strangers_max")
@@ -47,7 +48,7 @@ class Room:
         self._strangers: dict[int, RawConnection] = {}  # by descriptor, oldest first
 
     def enter(self, newcomer: RawConnection, connections: int) -> RawConnection | None:
-        """Note a new connection, one of so many. Return the stranger to close, or None if there is room."""
+        """Register a new connection, which brings the total to `connections`. Return a connection to close, or None."""
         strangers = self._strangers
         strangers.pop(newcomer.fd, None)
         strangers[newcomer.fd] = newcomer
@@ -59,19 +60,19 @@ class Room:
         return connections - len(self._strangers) <= self._clients_max
 
     def leave(self, fd: int) -> None:
-        """Note that a connection has ended, or has sent its first frame."""
+        """Stop treating a connection as unauthenticated, because it has closed or has sent its first frame."""
         self._strangers.pop(fd, None)
 
 
 class HandshakeGuard:
     """
-    Finds the peers that send more than the CURVE handshake needs (ZeroMQ RFC 26).
+    A detector for peers that send more data than the CURVE handshake needs (ZeroMQ RFC 26).
 
-    libzmq does not report which connection has completed its handshake, but the system's counters show it: a peer has been
-    admitted once it has acknowledged our READY command. An honest peer sends no frame before that.
+    libzmq does not report which connection has completed its handshake, but the system's traffic counters reveal it: a
+    peer has been admitted once it has acknowledged our READY command. An honest peer sends no frames before that.
 
     Attributes:
-        due: When `take_offenders` should be called next. Infinite while no handshake is in progress.
+        due: The time at which `take_offenders` should next be called, or infinity if no handshake is in progress.
     """
 
     __slots__ = ("_watched", "due")
@@ -85,7 +86,11 @@ class HandshakeGuard:
         self.due = min(self.due, now + _CHECK_SECONDS)
 
     def take_offenders(self, now: float) -> list[RawConnection]:
-        """Return the connections that must be closed. Stop watching them, and all that were admitted or have ended."""
+        """
+        Return the connections that have sent too much data during their handshake and must be closed.
+
+        These connections are no longer watched afterwards, and neither are any that have been admitted or have closed.
+        """
         offenders = []
         watched, self._watched = self._watched, {}
         for fd, raw in watched.items():

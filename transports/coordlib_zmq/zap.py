@@ -19,7 +19,11 @@ _REQUEST_FRAMES_MIN: Final = 8
 
 
 class KeyAdmission:
-    """Answers libzmq's requests to admit client keys. There is one for each context, bound before any listener."""
+    """
+    The ZAP handler, which admits or refuses each connecting peer according to its CURVE key.
+
+    Each ZeroMQ context needs exactly one, which must be created before any listener is bound.
+    """
 
     __slots__ = ("_admitted", "_socket", "fileno")
 
@@ -31,7 +35,7 @@ class KeyAdmission:
         self.fileno: int = self._socket.getsockopt(zmq.FD)  # type: ignore[assignment]
 
     def refused_addresses(self) -> Iterator[str]:
-        """Answer all waiting requests. Yield the address of each refused peer."""
+        """Answer all pending authentication requests, and yield the address of each peer that was refused."""
         while True:
             try:
                 request = self._socket.recv_multipart(_NOBLOCK)

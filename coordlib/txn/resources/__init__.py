@@ -12,7 +12,7 @@ Each needs the driver that the application uses anyway. A module is imported whe
 Each resource has `open(cluster)`, which does not connect, and `begin` and `enlist`, which make branches. The database's
 settings are checked at the first use. The rest is the contract in `coordlib.txn.branches`.
 
-What must not live here: the protocol.
+The commit protocol itself is implemented in `coordlib.txn`, not here.
 """
 
 from __future__ import annotations

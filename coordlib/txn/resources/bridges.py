@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class BridgedPostgreSQL(PostgreSQL):
-    """The adapter for the blocking side of an `AsyncEngine`."""
+    """A variant of the PostgreSQL adapter that works on the synchronous `Engine` inside a SQLAlchemy `AsyncEngine`."""
 
     def __init__(self, name: str, engine: Engine, **options: Any) -> None:
         super().__init__(name, **options)
@@ -62,7 +62,7 @@ class BridgedPostgreSQL(PostgreSQL):
     def enlist_managed(
         self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> PostgreSQLBranch:
-        """See `PostgreSQL.enlist_managed`. `connection` is the `dbapi_connection` of a connection from the engine's pool."""
+        """Begin a branch on `connection`, which is the `dbapi_connection` of a connection from the engine's pool."""
         dbapi = self._engine.dialect.loaded_dbapi
         try:
             return super().enlist_managed(connection, gtid, bqual, remaining_s)
@@ -106,9 +106,11 @@ class BridgedPostgreSQL(PostgreSQL):
 
 class _OwnConnection:
     """
-    A connection for finishing and recovery. It has an event loop to itself, so any thread can use it as a blocking connection.
+    A wrapper that runs an asynchronous connection in a private event loop, so that any thread can use it as a blocking
+    one.
 
-    Its other attributes are those of the `DriverConnection` inside.
+    It is used for finishing branches and for recovery. All other attributes are forwarded to the wrapped
+    `DriverConnection`.
     """
 
     def __init__(
@@ -139,7 +141,7 @@ class _OwnConnection:
 
 
 class _AsyncpgConnection:
-    """An asyncpg connection inside SQLAlchemy's wrapper, as a `DriverConnection`."""
+    """An implementation of `DriverConnection` for an asyncpg connection that is wrapped by SQLAlchemy."""
 
     is_blocking = reads_from_snapshot = False
 
@@ -149,7 +151,10 @@ class _AsyncpgConnection:
 
     @property
     def status(self) -> int:
-        """A failed transaction counts as INTRANS, and its next statement reports the failure."""
+        """
+        The connection's `TransactionStatus`. A failed transaction is reported as INTRANS until its next statement
+        fails.
+        """
         if self.driver.is_closed():
             return TransactionStatus.UNKNOWN
         return TransactionStatus.INTRANS if self.driver.is_in_transaction() else TransactionStatus.IDLE
@@ -176,7 +181,7 @@ class _AsyncpgConnection:
             self.driver.terminate()
 
     def disable_prepared_statements(self) -> None:
-        """Do nothing, because only the engine's options can turn them off."""
+        """Do nothing, because asyncpg's prepared statements can only be turned off in the engine's options."""
 
     def execute(self, sql: str) -> Flow[Rows]:
         with self._translating_errors():

@@ -58,7 +58,7 @@ CONNECT_S: Final = 5
 """The timeout for connecting, unless the application has set its own."""
 
 ANSWER_S: Final = 5.0
-"""The timeout for work outside of a transaction, such as a search or finishing a prepared branch."""
+"""The timeout for work outside a transaction, such as listing or finishing prepared branches."""
 
 _LOOP_S: Final = 10.0
 """The time after a transaction's timeout in which the event loop of an asynchronous branch must finish it."""
@@ -70,7 +70,7 @@ R = TypeVar("R", bound="ResourceBase")
 E = TypeVar("E", bound=BaseException)
 
 Flow = Generator[Any, Any, T]
-"""Yields what a driver's method returned: the result if the driver blocks, an awaitable if it does not."""
+"""A generator that yields whatever a driver's methods return: results if the driver blocks, and awaitables otherwise."""
 
 Rows = list[list[str]]
 """The result of a query as text. NULL is the empty string."""
@@ -80,7 +80,7 @@ Rows = list[list[str]]
 
 
 def run(flow: Flow[T]) -> T:
-    """Run a flow with a blocking driver. The yielded values are results already."""
+    """Run a flow to completion with a blocking driver, sending each yielded value straight back, and return its result."""
     value = None
     while True:
         try:
@@ -91,7 +91,7 @@ def run(flow: Flow[T]) -> T:
 
 
 def stages_of(flow: Flow[Any]) -> Stages:
-    """Like `run`, but pause wherever the flow yields."""
+    """Wrap a flow for a blocking driver in a generator that pauses wherever the flow yields, and returns its result."""
     value = None
     while True:
         try:
@@ -102,7 +102,7 @@ def stages_of(flow: Flow[Any]) -> Stages:
 
 
 async def arun(flow: Flow[T]) -> T:
-    """Run a flow with an asynchronous driver. Awaits the yielded values."""
+    """Run a flow to completion with an asynchronous driver, awaiting each yielded value, and return its result."""
     step: Callable[[], Any] = lambda: flow.send(None)  # noqa: E731
     while True:
         try:
@@ -132,7 +132,7 @@ def check_configure(name: str, configure: object) -> None:
 
 
 def error_of(kind: type[E], error: BaseException) -> E | None:
-    """Return the first error of this kind among `error` and its causes."""
+    """Return the first exception of type `kind` among `error` and its chain of causes, or None if there is none."""
     found: BaseException | None = error
     while found is not None and not isinstance(found, kind):
         found = found.__cause__
@@ -141,7 +141,10 @@ def error_of(kind: type[E], error: BaseException) -> E | None:
 
 @contextmanager
 def cleaning_up(name: str) -> Iterator[None]:
-    """Log errors in work that follows the end of a branch. If they were raised, a known outcome would look uncertain."""
+    """
+    Log and suppress errors while cleaning up after a branch, because raising them would make a known outcome seem
+    uncertain.
+    """
     try:
         yield
     except Exception:
@@ -158,9 +161,9 @@ _SAVEPOINTS: Final = re.compile(
 
 class Failures:
     """
-    The failed statements of a transaction, for databases that undo only the failed statement and continue.
+    A record of whether a transaction contains a failed statement, for databases that continue after such a failure.
 
-    A failure no longer counts after a rollback to a savepoint that was set before it.
+    A failure is cleared by rolling back to a savepoint that was set before it.
     """
 
     def __init__(self) -> None:
@@ -169,12 +172,15 @@ class Failures:
         self._failed_at = 0  # number of savepoints when the statement failed
 
     def note(self, error: Exception) -> None:
-        """Record a statement that has failed."""
+        """Record that a statement failed with `error`. Only the first failure is kept."""
         if self.error is None:
             self.error, self._failed_at = error, len(self._savepoints)
 
     def statement(self, sql: str) -> None:
-        """Record a statement that has succeeded."""
+        """
+        Record a successful statement, in order to track savepoints. Rolling back to a savepoint clears any later
+        failure.
+        """
         found = _SAVEPOINTS.match(sql)
         if found is None:
             return
@@ -202,7 +208,10 @@ class Failures:
 
 
 class ResourceBase:
-    """A resource's name and tag, and the cluster that it is registered with."""
+    """
+    The base class of database resources, which holds the name, the tag and the cluster that the resource is registered
+    with.
+    """
 
     def __init__(self, name: str) -> None:
         if not name:
@@ -230,15 +239,16 @@ class ResourceBase:
 
     def open(self, cluster: bytes) -> None:
         """
-        Take responsibility for the prepared branches of a cluster, given by its `gtid.cluster_tag`.
+        Associate the resource with a cluster, identified by its `gtid.cluster_tag`, whose prepared branches it will
+        manage.
 
-        This does not connect, so that an application can start while its database is down. The server's settings are checked
-        at the first use, which raises `ConfigError` if one is wrong.
+        This does not connect, so that an application can start while its database is down. The server's settings are
+        checked on first use, which raises `ConfigError` if one of them is wrong.
         """
         self._cluster = cluster
 
     def is_mine(self, bqual: bytes) -> bool:
-        """Return True if a branch of our cluster belongs to this resource."""
+        """Return True if the branch named `bqual` belongs to this resource."""
         name = BranchName.unpack(bqual)
         return name is not None and name.resource_tag == self._tag
 
@@ -248,7 +258,7 @@ class ResourceBase:
 
 
 class Phase(Enum):
-    """The life cycle of a branch on a connection."""
+    """The stages in the life cycle of a database branch."""
 
     ACTIVE = "active"
     PREPARING = "preparing"  # PREPARE was sent, but its answer has not been read
@@ -258,7 +268,7 @@ class Phase(Enum):
 
 class BranchBase(Generic[R, C]):
     """
-    A branch on one connection.
+    The base class of transaction branches that run on a single database connection.
 
     Attributes:
         connection: The connection for the application's statements.
@@ -285,7 +295,10 @@ class BranchBase(Generic[R, C]):
         return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}, {self.phase.value}>"
 
     def _remaining_ms(self) -> int:
-        """Return the time until the timeout as a setting for a database, where 0 would mean no limit."""
+        """
+        Return the milliseconds until the transaction's timeout. The result is at least 1, because databases treat 0 as
+        no limit.
+        """
         return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
 
     def _watch_socket(self, descriptor: int) -> None:
@@ -308,7 +321,10 @@ class BranchBase(Generic[R, C]):
             self._release()
 
     def _end_as(self, finish: Finish, commit: bool) -> None:
-        """End a branch that was asked to prepare. Raise `BranchHeuristic` unless it has finished as decided."""
+        """
+        Clean up a branch that was asked to prepare, and raise `BranchHeuristic` if `finish` does not match the
+        decision.
+        """
         # If the answer to PREPARE was lost, a branch that has left no trace was simply never prepared.
         was_never_prepared = self.phase is Phase.PREPARING and finish is Finish.HAZARD
         self._end()
@@ -322,9 +338,10 @@ class BranchBase(Generic[R, C]):
 
 class LoopBranch:
     """
-    The blocking methods of a branch whose connection belongs to an event loop. If that loop is gone, recovery takes over.
+    A mixin that adds blocking methods to a branch whose connection belongs to an event loop.
 
-    Other threads call these methods and wait for the event loop. The branches of a service are finished this way.
+    Other threads call these methods, for example to finish a service's branches, and wait while the event loop does the
+    work. If the loop has stopped, recovery finishes the branch instead.
     """
 
     _loop: AbstractEventLoop
@@ -354,10 +371,10 @@ class LoopBranch:
 
 class IdleConnections(Generic[C]):
     """
-    A pool of idle connections, last in, first out. The newest are kept, at most `idle_max`.
+    A thread-safe, last-in-first-out pool that keeps up to `idle_max` idle connections, closing the oldest first.
 
-    Thread-safe. Empty in a forked child, as a connection belongs to the process that opened it. An asynchronous connection
-    belongs to its event loop until that is closed.
+    The pool is empty in a forked child, because a connection belongs to the process that opened it. An asynchronous
+    connection is reserved for its own event loop until that loop is closed.
     """
 
     def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
@@ -396,12 +413,12 @@ class IdleConnections(Generic[C]):
 
 class PooledResource(ResourceBase, Generic[C, B]):
     """
-    A database server as a resource, with idle connections of its own.
+    The base class of resources that connect to a database server and keep their own pool of idle connections.
 
-    The pool never makes a caller wait: if no connection is idle, it opens a new one.
+    The pool never makes a caller wait. If no connection is idle, it opens a new one.
 
     Args:
-        lost: The driver's error for a connection that is lost or could not be opened.
+        lost: The exception class that the driver raises when a connection is lost or cannot be opened.
     """
 
     def __init__(self, name: str, lost: type[Exception], idle_max: int) -> None:
@@ -423,7 +440,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
         raise NotImplementedError
 
     def close(self) -> None:
-        """Close the idle connections. Live branches keep theirs."""
+        """Close the idle connections. Connections that are in use by a branch stay open."""
         self._idle.clear()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
@@ -441,7 +458,10 @@ class PooledResource(ResourceBase, Generic[C, B]):
         return self._attempt(lambda each: self._begin_on(each, gtid, bqual, remaining_s), remaining_s)
 
     def _with_connection(self, work: Callable[[C], T]) -> T:
-        """Call `work` with a connection. If the server does not answer within `ANSWER_S`, the driver raises its error."""
+        """
+        Call `work` with a pooled connection. The driver raises an error if the server does not answer within
+        `ANSWER_S`.
+        """
 
         def watched(connection: C) -> T:
             with watching(self.fileno(connection), ANSWER_S):
@@ -453,7 +473,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
         return self._attempt(watched, lambda: deadline - time.monotonic())
 
     def _attempt(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
-        """Pass an idle connection to `use`. If there is none, or it is broken and there is still time, pass a new one."""
+        """Call `use` with an idle connection. Use a new connection if none is idle, or if it is broken and time remains."""
         if (idle := self._idle.take()) is not None:
             try:
                 return self._use(idle, use)
@@ -477,7 +497,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
             raise
 
     def _check_parameters(self, connect: object, parameters: Mapping[str, object]) -> None:
-        """Raise `UsageError` for a connection parameter that cannot take effect."""
+        """Raise `UsageError` if `parameters` contains a connection parameter that would be ignored."""
         if "autocommit" in parameters:
             raise UsageError(
                 f"{self.name!r} does not take 'autocommit': the resource begins transactions itself"
@@ -488,7 +508,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
             )
 
     def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:
-        """Call the application's function, which may have no timeout of its own."""
+        """Call the application's `connect` function, enforcing `connect_timeout` in case it has no timeout of its own."""
         seconds = parameters.get("connect_timeout", CONNECT_S)
         try:
             return connect_in_time(connect, self._close, seconds or None)

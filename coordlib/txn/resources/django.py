@@ -67,25 +67,26 @@ _DECORATOR_ORDER: Final = (
 
 _attached: Final[list[Django]] = []
 _last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
-"""By alias. A coroutine finds the connections here on which its calls of `sync_to_async` run."""
+"""The connections on which a coroutine's `sync_to_async` calls last ran, by alias."""
 
 
 class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper]):
     """
-    One of Django's `DATABASES` as a resource. Once it is registered, the ORM takes part in every transaction automatically.
+    A resource that represents one of Django's `DATABASES`.
 
-    ```python
-    cluster.resource(Django("inventory", alias="default"))
-    with cluster.transaction():
-        Reservation.objects.create(sku="apple")
-    ```
+    Once it is registered, the ORM automatically takes part in every transaction::
+
+        cluster.resource(Django("inventory", alias="default"))
+        with cluster.transaction():
+            Reservation.objects.create(sku="apple")
 
     Args:
-        name: The name of the resource, which must be the same in every process that uses this database, and different from that
-            of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not set.
-        alias: Its key in `DATABASES`.
-        is_durable: As for `PostgreSQL` and `MariaDB`.
-        has_markers: As for `MariaDB`.
+        name: The name of the resource, which must be the same in every process that uses this database, and different
+            from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not
+            set.
+        alias: The database's key in `DATABASES`.
+        is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
+        has_markers: Whether to use the marker table on MariaDB. See `MariaDB`.
 
     Raises:
         ConfigError: There is no such alias.
@@ -137,7 +138,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         django_internals.wrap_views(_watch_request)
 
     def close(self) -> None:
-        """Close the resource's own connections. The ORM no longer takes part in transactions."""
+        """Close the resource's own connections, and stop enlisting the ORM in transactions."""
         if self in _attached:
             _attached.remove(self)
             frameworks.remove(self)
@@ -145,22 +146,30 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             self._adapter.close()
 
     def is_conflict(self, error: BaseException) -> bool:
-        """See `PostgreSQL.is_conflict` and `MariaDB.is_conflict`."""
+        """Return True if `error` is a database conflict, such as a deadlock, after which a retry may succeed."""
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
     def explain_early_release(self) -> str:
-        """See `Framework`."""
+        """
+        Return an explanation if a lock released now would be freed before the enclosing `atomic()` block commits, or
+        "".
+        """
         return explain_early_release([self.alias])
 
     def explain_rollback(self) -> str:
-        """See `Framework`. Django REST framework marks the request without a lookup, and thus without creating a branch."""
+        """
+        Return an explanation if the current request has been marked for rollback outside any branch, or "" otherwise.
+
+        This happens because Django REST framework marks the request without looking up a connection, so no branch is
+        created.
+        """
         connection = Connection.of_thread(self.alias)
         if connection.is_in_view and connection.owner is None and connection.needs_rollback:
             return f"the request was marked for rollback in {self.alias!r}. {_DECORATOR_ORDER}"
         return ""
 
     def release_thread(self) -> None:
-        """See `Framework`."""
+        """Close the current thread's database connection, unless a branch is using it."""
         if (connection := Connection.of_thread(self.alias)).owner is None:
             connection.discard()
 
@@ -202,7 +211,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         )
 
     def _connect(self) -> Any:
-        """Open a connection for the adapter. Django's pool may be full of requests that wait for the branch to be finished."""
+        """
+        Open a connection outside Django's pool, which may be exhausted by requests that are waiting for a branch to
+        finish.
+        """
         connection = django_internals.connect_driver(
             self.alias, partial(connect_within, CONNECT_S, self.driver)
         )
@@ -223,11 +235,11 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> DjangoBranch | SavepointBranch:
         """
-        Begin a branch on the connection of this thread.
+        Begin a branch on the current thread's Django connection.
 
         Raises:
-            UsageError: That connection cannot be used. The message says why, and what to do.
-            ConfigError: The database cannot take part.
+            UsageError: The connection cannot be used. The message explains why, and what to do.
+            ConfigError: The database does not support two-phase commit.
             django.db.Error: The connection is broken.
         """
         transaction = self.find_transaction()
@@ -256,7 +268,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return DjangoBranch(self, connection, transaction, bqual, remaining_s)
 
     def _take_over(self, connection: Connection) -> None:
-        """End the database transaction of `ATOMIC_REQUESTS`, provided that the application cannot notice the difference."""
+        """
+        Take over the connection from `ATOMIC_REQUESTS`. Raise `UsageError` if its transaction cannot safely be ended
+        early.
+        """
         if not connection.is_in_view or connection.depth > 1:
             raise UsageError(
                 f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: begin the "
@@ -283,10 +298,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
 class DjangoBranch(OrmBranch[Django]):
     """
-    A branch on one of Django's connections.
+    A transaction branch that runs on one of Django's database connections.
 
     Attributes:
-        connection: What `connections[alias]` returns inside the transaction.
+        connection: The object that `connections[alias]` returns inside the transaction.
     """
 
     def __init__(
@@ -334,7 +349,7 @@ class DjangoBranch(OrmBranch[Django]):
         return not self._is_released and self._connection.has_hooks
 
     def flush(self) -> None:
-        """Move Django's hooks to the transaction. In a coroutine, they return to the thread that has the connection."""
+        """Move Django's `on_commit` hooks to the coordlib transaction. In async code, they run on the connection's thread."""
         tenant = self._read_tenant() if self.is_callee else None
         for hook in self._connection.take_hooks():
             if tenant is not None:
@@ -342,7 +357,7 @@ class DjangoBranch(OrmBranch[Django]):
             self._transaction.on_commit(hook, sync_to_async(hook))
 
     def _read_tenant(self) -> tuple[str, str] | None:
-        """Return the search path and the role of a PostgreSQL connection, unless a new connection would have the same ones."""
+        """Return the PostgreSQL connection's search path and role, or None if they are the same as on a new connection."""
         driver = self._connection.driver_connection
         if (
             self.resource.driver != "psycopg"
@@ -394,7 +409,10 @@ class DjangoBranch(OrmBranch[Django]):
 
 
 class SavepointBranch:
-    """A branch in a test of Django's `TestCase`. That rolls everything back at its end, so a savepoint is enough."""
+    """
+    A branch for use inside Django's `TestCase`. The test rolls everything back anyway, so the branch is only a
+    savepoint.
+    """
 
     is_orm = True
 
@@ -436,7 +454,7 @@ def _default_name(alias: str, settings: dict[str, Any]) -> str:
 
 
 def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], object]) -> None:
-    """Call the hook of a callee, whose request has ended, on a connection with that request's search path and role."""
+    """Call a callee's commit hook after its request has ended, temporarily restoring that request's search path and role."""
     with db.connections[alias].cursor() as cursor:
         cursor.execute(_TENANT)
         previous = cursor.fetchone()[:2]
@@ -474,7 +492,10 @@ def _look_up(alias: str) -> Connection:
 
 
 def _connection_for(own: Connection) -> Connection:
-    """Return the connection that the caller may use in place of `own`, which is `own` itself except in a hosted service."""
+    """
+    Return the connection that the caller should use: the thread's `own` connection, or the branch's in a hosted
+    service.
+    """
     alias = own.wrapper.alias
     for resource in _attached:
         if resource.alias == alias and (transaction := resource.find_transaction()) is not None:
@@ -499,7 +520,10 @@ def _taken(alias: str) -> UsageError:
 
 
 def _guard(connection: Connection, sql: object) -> None:
-    """Check a statement. The application may have kept a connection or a cursor, and so have bypassed the lookup."""
+    """
+    Check that `sql` may run on `connection`, in case the application bypassed the lookup by keeping a connection or
+    cursor.
+    """
     if _connection_for(connection) is not connection:
         raise UsageError(
             "this connection is not that of the current transaction: look it up again in django.db.connections"
@@ -518,7 +542,10 @@ def _guard(connection: Connection, sql: object) -> None:
 
 
 def _watch_request(view: View, atomic_aliases: list[str]) -> View:
-    """Record which `atomic()` blocks are those of `ATOMIC_REQUESTS`. A transaction never takes over any other block."""
+    """
+    Wrap a view to mark the `atomic()` blocks that `ATOMIC_REQUESTS` opens, the only blocks that a transaction may take
+    over.
+    """
     if not atomic_aliases:
         return view
 
@@ -537,7 +564,10 @@ def _watch_request(view: View, atomic_aliases: list[str]) -> View:
 
 
 def explain_early_release(aliases: Iterable[str]) -> str:
-    """If the caller is in an `atomic()` block of one of these databases, explain why a lock must not end there."""
+    """
+    Return a message explaining why a lock must not be released if any of `aliases` is in an `atomic()` block, or else
+    "".
+    """
     is_in_loop = asyncio._get_running_loop() is not None
     for alias in aliases:
         connection = _last_used.get({}).get(alias) if is_in_loop else Connection.of_thread(alias)

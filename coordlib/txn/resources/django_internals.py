@@ -35,7 +35,7 @@ Guard = Callable[["Connection", object], None]
 
 
 class _Transaction(NamedTuple):
-    """The attributes of a connection that describe its transaction."""
+    """A snapshot of the attributes in which a Django connection keeps its transaction state."""
 
     in_atomic_block: bool
     atomic_blocks: list[Any]
@@ -48,15 +48,15 @@ class _Transaction(NamedTuple):
 
 class Connection:
     """
-    One of Django's connections, with what coordlib knows about it.
+    A wrapper around one of Django's connections that holds coordlib's state for it.
 
     Attributes:
-        wrapper: Django's own object, as `connections[alias]` returns it.
-        owner: The branch that is using it, if there is one.
-        guard: Called before each statement of the application, with its SQL.
-        is_internal: Whether coordlib is working on it, in which case it is outside of any block and the guard is off.
-        is_in_view: Whether its outermost `atomic()` block is that of `ATOMIC_REQUESTS`.
-        has_changes: Whether that block may have done more than read.
+        wrapper: Django's own object, as returned by `connections[alias]`.
+        owner: The branch that is using the connection, if any.
+        guard: Called with the SQL before each of the application's statements.
+        is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
+        is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
+        has_changes: Whether that block may have done anything other than read.
     """
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
@@ -84,12 +84,12 @@ class Connection:
 
     @property
     def driver_connection(self) -> Any:
-        """The connection of psycopg or PyMySQL, or None if it is not open."""
+        """The underlying psycopg or PyMySQL connection, or None if it is not open."""
         return self.wrapper.connection
 
     @property
     def is_autocommit(self) -> bool:
-        """Unlike `get_autocommit()`, this does not connect."""
+        """True if the connection is in autocommit mode. Unlike Django's `get_autocommit()`, this does not connect."""
         return bool(
             self.wrapper.settings_dict["AUTOCOMMIT"]
             if self.wrapper.connection is None
@@ -127,10 +127,10 @@ class Connection:
 
     def enter_block(self, before_use: Callable[[], None]) -> None:
         """
-        Make Django believe that a new outermost `atomic()` block has begun, without connecting.
+        Make Django behave as if a new outermost `atomic()` block had begun, without connecting to the database.
 
-        It then turns inner blocks into savepoints, refuses commits, and collects the hooks of `on_commit`. `before_use` is
-        called whenever it needs the connection to be open.
+        Django then turns inner blocks into savepoints, refuses commits, and collects `on_commit` hooks. `before_use` is
+        called whenever Django needs the connection to be open.
         """
         wrapper = self.wrapper
 
@@ -155,7 +155,10 @@ class Connection:
 
     @contextmanager
     def internal_use(self) -> Iterator[None]:
-        """Suspend all blocks, because `connect()` would forget them and `set_autocommit()` would refuse to work."""
+        """
+        Temporarily hide all `atomic()` blocks, because `connect()` would discard them and `set_autocommit()` would
+        fail.
+        """
         blocks = self._swap(_Transaction(False, [], [], []))
         self.is_internal = True
         try:
@@ -171,7 +174,10 @@ class Connection:
         return old
 
     def begin_savepoint(self) -> Callable[[bool], None]:
-        """Set a savepoint, and return a function that ends it from any thread: it is kept if the argument is True."""
+        """
+        Create a savepoint. Return a function, callable from any thread, that keeps the changes (True) or undoes them
+        (False).
+        """
         wrapper, hook_count = self.wrapper, len(self.wrapper.run_on_commit)
         wrapper.validate_no_broken_transaction()
         with self.internal_use():
@@ -225,7 +231,7 @@ class Connection:
 
 
 class _WatchedCheck:
-    """The health check of Django's pool, which would otherwise wait for a frozen server indefinitely."""
+    """A wrapper that adds a timeout to the health check of Django's pool, which would otherwise hang on a frozen server."""
 
     def __init__(
         self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]
@@ -239,18 +245,24 @@ class _WatchedCheck:
 
 
 def driver_of(alias: str) -> str:
-    """Return the name of the package through which Django reaches a database, such as "psycopg"."""
+    """Return the name of the driver package that Django uses for the database `alias`, such as "psycopg"."""
     return getattr(getattr(db.connections.create_connection(alias), "Database", None), "__name__", "")
 
 
 def connect_driver(alias: str, connect: Callable[..., T]) -> T:
-    """Call `connect` with the driver's own function and Django's arguments for it. This bypasses Django's pool."""
+    """
+    Open a raw connection outside Django's pool, by passing the driver's connect function and its arguments to
+    `connect`.
+    """
     wrapper = db.connections.create_connection(alias)
     return connect(wrapper.Database.connect, **wrapper.get_connection_params())
 
 
 def replace_lookup(look_up: Callable[[str], Connection]) -> None:
-    """Let `look_up` answer `connections[alias]`. `connections.all()` still returns the connections of the current thread."""
+    """
+    Patch `connections[alias]` to call `look_up`. `connections.all()` still returns the current thread's own
+    connections.
+    """
 
     def get(handler: ConnectionHandler, alias: str) -> BaseDatabaseWrapper:
         if handler is db.connections:
@@ -273,9 +285,9 @@ _view_decorators: Final[list[Callable[[View, list[str]], View]]] = []
 
 def wrap_views(decorate: Callable[[View, list[str]], View]) -> None:
     """
-    Decorate the view of each request, outside the blocks of `ATOMIC_REQUESTS`. Calling it again does nothing.
+    Apply `decorate` to the view of every request, outside the `ATOMIC_REQUESTS` blocks. Repeated calls have no effect.
 
-    `decorate` gets the view and the aliases that have such a block.
+    `decorate` receives the view and the list of aliases that have such a block.
     """
     if not _view_decorators:
         make_view_atomic = BaseHandler.make_view_atomic

@@ -97,7 +97,7 @@ _SESSION: Final = (
 
 
 class _Timeouts(NamedTuple):
-    """Settings of a session, in seconds."""
+    """The timeout settings of a MariaDB session, in seconds."""
 
     row_lock_s: int
     table_lock_s: int
@@ -107,24 +107,25 @@ class _Timeouts(NamedTuple):
 
 class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection, Connection]):
     """
-    A MariaDB database as a resource. It keeps idle connections of its own, which recovery also uses.
+    A MariaDB database that can take part in transactions.
 
-    ```python
-    stock = cluster.resource(MariaDB("stock", host="db", user="shop", database="shop"))
-    with cluster.transaction() as tx, tx.enlist(stock).cursor() as cursor:
-        cursor.execute("UPDATE stock SET pieces = pieces - 1")
-    ```
+    The resource keeps its own pool of idle connections, which recovery also uses::
+
+        stock = cluster.resource(MariaDB("stock", host="db", user="shop", database="shop"))
+        with cluster.transaction() as tx, tx.enlist(stock).cursor() as cursor:
+            cursor.execute("UPDATE stock SET pieces = pieces - 1")
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
         connect: A function that returns a new connection, as an alternative to `parameters`. It runs on another thread.
         configure: Called with each new connection.
         idle_max: The maximum number of idle connections to keep.
-        has_markers: Whether prepared branches leave a row in the table `coordlib_tx`, which is created at the first use if the
-            user has the privilege. Without the table, a prepared branch that has vanished is a HAZARD.
-        is_durable: False accepts settings that may lose prepared branches in a power failure.
-        parameters: As for `pymysql.connect`, including `database`. `connect_timeout` is 5 s by default, and also applies to
-            `connect`.
+        has_markers: Whether prepared branches leave a row in the table `coordlib_tx`, which is created on first use if
+            the user has the privilege. Without the table, the outcome of a prepared branch that has vanished is unknown
+            (HAZARD).
+        is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
+        parameters: The arguments for `pymysql.connect`, including `database`. `connect_timeout` is 5 s by default, and
+            also applies to `connect`.
     """
 
     def __init__(
@@ -217,7 +218,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Return True for a deadlock or a lock wait that timed out, after which another run may succeed."""
+        """Return True if `error` is a deadlock or a lock wait timeout, after which retrying the transaction may succeed."""
         found = error_of(pymysql.MySQLError, error)
         if found is not None and _code(found) == ER.SP_DOES_NOT_EXIST and found.__context__ is not None:
             # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
@@ -249,7 +250,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return MariaDBBranch(self, connection, gtid, bqual, remaining_s, self._idle.give)
 
     def xid(self, gtid: bytes, bqual: bytes) -> str:
-        """Return the name of a branch as XA statements take it."""
+        """Return the XID of a branch, formatted for use in XA statements."""
         gtrid, branch = gtrid_of(self.cluster, gtid), bqual_text(bqual)
         return f"X'{gtrid.encode().hex()}',X'{branch.encode().hex()}',{FORMAT_ID}"
 
@@ -309,7 +310,10 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return finish
 
     def finish_on(self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
-        """Like `finish`, but on the given connection and without waiting for the branch's own connection to close."""
+        """
+        Commit or roll back a prepared branch on `connection`, without waiting for the branch's original connection to
+        close.
+        """
         try:
             _execute(connection, f"XA {'COMMIT' if commit else 'ROLLBACK'} {self.xid(gtid, bqual)}")
         except pymysql.MySQLError as exc:
@@ -320,10 +324,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
 
     def _was_committed(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool | None:
         """
-        Return whether a branch that this connection cannot see has committed, or None if there is no proof.
+        Return whether a branch that the server does not recognise was committed, or None if there is no proof either
+        way.
 
         Raises:
-            ResourceBusy: It is still open on another connection.
+            ResourceBusy: The branch is still open on another connection.
         """
         if not self._has_markers:
             if any((gtid, bqual) == (found.gtid, found.bqual) for found in self.prepared()):
@@ -343,7 +348,10 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return None if horizon is not None and gtid < horizon else False
 
     def _is_marked(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool:
-        """Return True if the branch's marker is committed. Raise `ResourceBusy` if it is locked."""
+        """
+        Return True if the branch's row in the marker table has been committed. Raise `ResourceBusy` if the row is
+        locked.
+        """
         key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
         try:
             row = _row(connection, f"SELECT 1 FROM {self._markers} WHERE {key} LOCK IN SHARE MODE NOWAIT")
@@ -383,7 +391,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
 
 class MariaDBBranch(BranchBase[MariaDB, Connection]):
     """
-    A branch on one connection.
+    A transaction branch that runs as an XA transaction on one MariaDB connection.
 
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
@@ -439,7 +447,12 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         return self.connection.open
 
     def detach(self) -> bool:
-        """Take the socket away from the application's connection, because a prepared branch must keep it. Return False."""
+        """
+        Move the socket from the application's connection object to the branch, because a prepared branch needs to keep
+        it.
+
+        Always return False, to indicate that the application's connection is no longer usable.
+        """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self.connection = pymysql_internals.reclaim(self.connection)
         self._give_back = Connection.close  # it has the application's settings, so the resource cannot use it
@@ -480,7 +493,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
             self._finish(False)
 
     def abandon(self) -> None:
-        """See `Branch`. Closing the connection rolls the branch back, unless it is prepared."""
+        """Close the connection if it belongs to the application. This rolls the branch back unless it is prepared."""
         if self.phase is not Phase.ENDED and self._give_back is None:
             self._disconnect()
 
@@ -488,7 +501,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
 
     def _end_statements(self, *, will_prepare: bool) -> bool:
         """
-        End the application's part of the branch. Return True if it must be prepared, in which case it now has its marker.
+        Run XA END. Return True if the branch must be prepared, in which case its marker row has been inserted.
 
         Raises:
             BranchFailed: A statement has failed, and the branch has been rolled back.
@@ -522,7 +535,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
     # -- the end
 
     def _finish(self, commit: bool) -> None:
-        """Finish a branch that is prepared, or may be."""
+        """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self.phase is Phase.PREPARING:
             self._disconnect()  # this rolls it back unless it is prepared
         if self.connection.open:
@@ -532,7 +545,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         self._end_as(finish, commit)
 
     def _rollback_unprepared(self) -> None:
-        """Roll back. If that fails, close the connection, which has the same effect."""
+        """Roll back a branch that is not prepared. If that fails, close the connection, which has the same effect."""
         self._statements.end()
         try:
             # This fails if the branch is no longer active, and XA ROLLBACK is the next step either way.
@@ -622,14 +635,17 @@ def _lock_name(gtid: bytes, bqual: bytes) -> str:
 
 
 def _execute(connection: Connection, sql: str, parameters: Any = None) -> Cursor:
-    """Run a statement with a plain cursor, even if the application has set another class."""
+    """Run a statement with a plain cursor, even if the application has configured a different cursor class."""
     cursor = connection.cursor(Cursor)
     _exchange(connection, cursor.execute, sql, parameters)
     return cursor
 
 
 def _exchange(connection: Connection, send: Callable[..., int], *arguments: Any) -> int:
-    """Send a statement and read its answer. An interrupt closes the connection, or the next statement would get that answer."""
+    """
+    Call `send`, and close the connection if the call is interrupted, so that the next statement cannot read a stale
+    reply.
+    """
     try:
         return send(*arguments)
     except pymysql.MySQLError:
@@ -655,7 +671,7 @@ def _listing(connection: Connection, has_markers: bool) -> list[tuple[int, int, 
 
 
 def _prune(connection: Connection) -> None:
-    """Remove old markers and store the horizon, before which a missing marker proves nothing."""
+    """Delete old marker rows, and record the cut-off point before which a missing marker no longer proves a rollback."""
     oldest, newest = _row(connection, f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
     if newest is None:
         return

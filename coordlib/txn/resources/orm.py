@@ -28,7 +28,10 @@ R = TypeVar("R", bound=ResourceBase)
 
 
 class CurrentTransaction(Protocol):
-    """The caller's transaction, as a resource sees it. `api.transactions.enlisting.AutoEnlister` implements it."""
+    """
+    The interface through which an ORM resource uses the caller's transaction. See
+    `api.transactions.enlisting.AutoEnlister`.
+    """
 
     @property
     def gtid(self) -> bytes: ...
@@ -42,13 +45,16 @@ class CurrentTransaction(Protocol):
 
     @property
     def blocks_event_loop(self) -> bool:
-        """Whether a plain `with` began it in a coroutine, so that it will commit on the thread of the event loop."""
+        """
+        True if the transaction was begun by a plain `with` in a coroutine, so that its commit will block the event
+        loop.
+        """
 
     def connection_to(self, resource: object) -> Any:
         """Enlist a resource if necessary, and return its connection."""
 
     def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
-        """Call a hook after the commit. A task awaits `async_hook()` instead."""
+        """Register `hook` to be called after the commit. An asynchronous transaction awaits `async_hook()` instead."""
 
 
 class _AdapterBranch(Branch, Protocol):
@@ -65,7 +71,7 @@ class _AdapterBranch(Branch, Protocol):
 
 
 class Ending(Enum):
-    """The state of a branch when it gives its connection back."""
+    """The state that a branch is in when it returns its connection to the ORM."""
 
     COMMITTED = auto()
     ROLLED_BACK = auto()  # or left to recovery
@@ -74,7 +80,7 @@ class Ending(Enum):
 
 class OrmBranch(Generic[R]):
     """
-    The base class of an ORM's branch. See `Branch` for its methods.
+    The base class for branches that run on an ORM's connection. It implements the `Branch` protocol.
 
     Attributes:
         is_callee: Whether another application will decide the outcome.
@@ -108,11 +114,11 @@ class OrmBranch(Generic[R]):
         raise NotImplementedError
 
     def _integrity_error(self, cause: BaseException) -> Exception:
-        """Return the error that the ORM's own commit raises for a deferred constraint."""
+        """Return the exception that the ORM's own commit would raise when a deferred constraint is violated."""
         raise NotImplementedError
 
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
-        """Leave the connection to the ORM, outside of any transaction. If it is not usable, the ORM must discard it."""
+        """Return the connection to the ORM, outside any transaction. If `is_usable` is false, make the ORM discard it."""
         raise NotImplementedError
 
     # -- the commit protocol
@@ -205,7 +211,7 @@ class OrmBranch(Generic[R]):
 
 
 def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
-    """Call a driver's `connect` with a timeout, unless the application has set one. `driver` is the name of its package."""
+    """Call the `connect` function of the package named `driver`, adding a timeout unless the application has set its own."""
     if driver == "pymysql":
         from coordlib.txn.resources import pymysql_internals
 
@@ -218,7 +224,10 @@ def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **
 
 
 def watching_if_open(fileno: Callable[[], int], seconds: float) -> AbstractContextManager[None]:
-    """Like `watching`, but leave it to the block to find out that the connection is closed."""
+    """
+    Return a context manager that shuts down the socket after `seconds`, or does nothing if the socket is already
+    closed.
+    """
     try:
         return watching(fileno(), seconds)
     except Exception:

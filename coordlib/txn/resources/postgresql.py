@@ -96,7 +96,7 @@ _PREPARED: Final = (
 
 
 class DriverConnection(Protocol):
-    """What the adapter needs from a driver's connection. The flows raise psycopg's errors, whichever driver it is."""
+    """The interface that the adapter needs from a driver's connection. Its flows raise psycopg's errors for every driver."""
 
     @property
     def driver(self) -> Any:
@@ -125,7 +125,7 @@ class DriverConnection(Protocol):
     def fileno(self) -> int: ...
 
     def close(self) -> None:
-        """Close the connection without waiting. Idempotent."""
+        """Close the connection without waiting. It is safe to call this more than once."""
 
     def disable_prepared_statements(self) -> None: ...
 
@@ -144,7 +144,7 @@ class DriverConnection(Protocol):
 
 
 class _Server(NamedTuple):
-    """What is read once for each connection."""
+    """The properties of a PostgreSQL server, which are read once per connection."""
 
     version: int
     statement_timeout_ms: int  # 0 if there is none
@@ -161,23 +161,25 @@ class PostgreSQL(
     Enlistable[psycopg.Connection[Any], psycopg.AsyncConnection[Any]],
 ):
     """
-    A PostgreSQL database as a resource. It keeps idle connections of its own, which recovery also uses.
+    A PostgreSQL database that can take part in transactions.
 
-    ```python
-    orders = cluster.resource(PostgreSQL("orders", "dbname=shop"))
-    with cluster.transaction() as tx:
-        tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
-    ```
+    The resource keeps its own pool of idle connections, which recovery also uses::
+
+        orders = cluster.resource(PostgreSQL("orders", "dbname=shop"))
+        with cluster.transaction() as tx:
+            tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
-        conninfo: As for `psycopg.connect`. It never appears in our errors or logs. Use the same role in every process, because
-            only the owner of a prepared transaction or a superuser can finish it.
+        conninfo: The connection string for `psycopg.connect`. It never appears in coordlib's errors or logs. Use the
+            same role in every process, because only the owner of a prepared transaction or a superuser can finish it.
         connect: A function that returns a new connection, as an alternative to `conninfo`. It runs on another thread.
-        configure: Called with each new blocking connection, in a transaction of its own. Tasks cannot use it.
+        configure: Called with each new blocking connection, in a transaction of its own. Not supported in async code.
         idle_max: The maximum number of idle connections to keep.
-        is_durable: False accepts a server with `fsync` off, which may lose prepared branches in a power failure.
-        parameters: As for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to `connect`.
+        is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power
+            failure.
+        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to
+            `connect`.
     """
 
     def __init__(
@@ -219,7 +221,7 @@ class PostgreSQL(
         return found is not None and (found.sqlstate or "").startswith("40")
 
     def run(self, flow: Flow[T]) -> T:
-        """Run a flow for a blocking method of this resource or its branches."""
+        """Run a generator of database operations (a `Flow`) to completion on a blocking connection, and return its result."""
         return run(flow)
 
     # -- branches
@@ -227,7 +229,7 @@ class PostgreSQL(
     async def abegin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncPostgreSQLBranch:
-        """Like `begin`, but with an asynchronous connection that belongs to the running event loop."""
+        """Begin a branch on one of the resource's own asynchronous connections, in the running event loop."""
         self.check_bqual(bqual)
         if self._custom_connect is not None or self._configure is not None:
             raise UsageError(
@@ -281,7 +283,7 @@ class PostgreSQL(
         bqual: bytes,
         remaining_s: Callable[[], float],
     ) -> AsyncPostgreSQLBranch:
-        """Like `enlist`, but for an asynchronous connection."""
+        """Begin a branch on the application's asynchronous connection. This is the async counterpart of `enlist`."""
         if not isinstance(connection, psycopg.AsyncConnection):
             raise FlavourError(f"aenlist() takes a psycopg.AsyncConnection, got {type(connection).__name__}")
         self.check_bqual(bqual)
@@ -293,10 +295,11 @@ class PostgreSQL(
         self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> PostgreSQLBranch:
         """
-        Like `enlist`, but for a library such as SQLAlchemy that needs the driver's `commit()` and `rollback()` to work.
+        Begin a branch on a connection that a library such as SQLAlchemy manages.
 
-        The library must not let the application end this transaction. If its listeners have already begun one, for example
-        to set a search path, the branch continues that.
+        Unlike `enlist`, this leaves the driver's `commit()` and `rollback()` working, so the library must prevent the
+        application from ending the transaction. If the library's listeners have already begun a transaction, for
+        example to set a search path, the branch continues it.
         """
         branch = PostgreSQLBranch(self, self._wrap(connection), gtid, self.check_bqual(bqual), remaining_s)
         self.run(branch.begin_gen(may_continue=True))
@@ -323,7 +326,10 @@ class PostgreSQL(
         return branch
 
     def inspect_gen(self, connection: DriverConnection) -> Flow[_Server]:
-        """Return what is known about the server of an idle connection. Raise `ConfigError` if one of its settings is wrong."""
+        """
+        Return the cached settings of the connection's server, reading them on first use. Raise `ConfigError` if one is
+        wrong.
+        """
         if (known := self._servers.get(connection.driver)) is not None:
             return known
         (row,) = yield from connection.execute(_STATE_OF_SERVER)
@@ -432,7 +438,7 @@ _PROBLEMS: Final[dict[int, str]] = {
 
 class _Branch(BranchBase[PostgreSQL, Any]):
     """
-    Both flavours of a branch, written as flows.
+    The logic shared by blocking and asynchronous PostgreSQL branches, written as generators (see `Flow`).
 
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
@@ -462,7 +468,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         return self._connection.status != TransactionStatus.UNKNOWN
 
     def abandon(self) -> None:
-        """See `Branch`. Closing the connection rolls the branch back, unless it is prepared."""
+        """Close the connection if it belongs to the application. This rolls the branch back unless it is prepared."""
         if self.phase is not Phase.ENDED and self._give_back is None and not self._is_detached:
             self._connection.close()
 
@@ -509,7 +515,10 @@ class _Branch(BranchBase[PostgreSQL, Any]):
 
     def _check_gen(self) -> Flow[bytes]:
         """
-        Check that the transaction is still the branch's own and has not failed. Return its evidence if it has written.
+        Check that the application has not ended the branch's transaction, and that the transaction has not failed.
+
+        Return the packed transaction number, system id and timeline if the branch has written anything, and b""
+        otherwise.
 
         Raises:
             BranchFailed: The check has failed, and the branch has been rolled back.
@@ -606,7 +615,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         return is_prepared_here and self._connection.status == TransactionStatus.IDLE
 
     def _finish_gen(self, commit: bool) -> Flow[None]:
-        """Finish a branch that is prepared, or may be."""
+        """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self._can_finish_here:
             finish = yield from _finish_gen(self._connection, self._gid, self.bqual, commit)
         else:
@@ -618,7 +627,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         self._end_as(finish, commit)
 
     def _rollback_unprepared_gen(self) -> Flow[None]:
-        """Roll back. If that is not possible, close the connection, which has the same effect."""
+        """Roll back a branch that is not prepared. If that is impossible, close the connection, which has the same effect."""
         connection = self._connection
         try:
             if connection.status in (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN):
@@ -637,12 +646,15 @@ class _Branch(BranchBase[PostgreSQL, Any]):
 
 
 class PostgreSQLBranch(_Branch):
-    """A branch on a blocking connection."""
+    """A transaction branch on a blocking PostgreSQL connection."""
 
     connection: psycopg.Connection[Any]
 
     def detach(self) -> bool:
-        """Leave the connection of a prepared branch to its owner, and return True. The resource will finish the branch."""
+        """
+        Hand a prepared branch's connection back to its owner and return True. Another connection will finish the
+        branch.
+        """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self._unwatch()
         self._is_detached = True
@@ -664,7 +676,7 @@ class PostgreSQLBranch(_Branch):
         self.resource.run(self._rollback_gen())
 
     def in_stages(self, method: str) -> Stages | None:
-        """See `Branch`. Connecting blocks, so a branch that may have to connect has no stages."""
+        """Return the "prepare" or "commit" step as resumable stages, or None if the step might have to block to connect."""
         if self._connection.is_blocking and method == "prepare":
             return stages_of(self._prepare_gen())
         if self._connection.is_blocking and method == "commit" and self._can_finish_here:
@@ -676,7 +688,7 @@ class PostgreSQLBranch(_Branch):
 
 
 class AsyncPostgreSQLBranch(_Branch, LoopBranch):
-    """A branch on an asynchronous connection."""
+    """A transaction branch on an asynchronous PostgreSQL connection."""
 
     connection: psycopg.AsyncConnection[Any]
 
@@ -717,7 +729,10 @@ def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bo
 
 
 def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
-    """Run a statement on a prepared transaction. Its owner is the role that the application had chosen, such as a tenant's."""
+    """
+    Run `sql`, retrying as the prepared transaction's owner (such as a tenant's role) if the current role lacks
+    permission.
+    """
     try:
         yield from connection.execute(sql)
     except pg.InsufficientPrivilege:

@@ -33,7 +33,7 @@ _CLOSED.finish()
 
 class PsycopgConnection:
     """
-    A blocking or asynchronous psycopg connection, as a `postgresql.DriverConnection`.
+    An implementation of `postgresql.DriverConnection` for a blocking or asynchronous psycopg connection.
 
     Args:
         is_guarded: Make the driver refuse `commit()` and `rollback()` during a branch, as it does after `tpc_begin()`.
@@ -100,8 +100,10 @@ class PsycopgConnection:
 
     def execute(self, sql: str) -> Flow[Rows]:
         """
-        On a blocking connection, this yields between sending and waiting. If it is not resumed, the connection stays ACTIVE
-        and must be closed.
+        Run `sql` without using a cursor, and return the rows of the last statement as text.
+
+        On a blocking connection, the generator yields between sending the query and waiting for the reply. If it is not
+        resumed, the connection stays ACTIVE and must be closed.
         """
         driver = self.driver
         if isinstance(driver, psycopg.Connection):
@@ -137,7 +139,7 @@ def _refuse(*arguments: object, **options: object) -> NoReturn:
 
 
 async def _exchange(connection: psycopg.AsyncConnection[Any], sql: str) -> list[PGresult]:
-    """If the task is cancelled, the driver cancels the statements on the server, as it does for a cursor."""
+    """Send `sql` and return its results. If the task is cancelled, the driver cancels the statements on the server."""
     async with connection.lock:
         connection.pgconn.send_query(sql.encode())
         results: list[PGresult] = await connection.wait(generators.execute(connection.pgconn))
@@ -187,7 +189,7 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
 
 
 def _wait(file: int, events: int, timeout_s: float | None) -> None:
-    """Wait until the socket is ready for these events, or broken. Raises TimeoutError."""
+    """Wait until the socket is ready for `events` or is broken. Raise `TimeoutError` after `timeout_s` seconds."""
     poller = system.open_poll()
     poller.register(file, events)
     if not poller.poll(None if timeout_s is None else timeout_s * 1000):

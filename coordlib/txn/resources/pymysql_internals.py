@@ -37,7 +37,7 @@ def fileno(connection: Connection) -> int:
 
 
 def disconnect(connection: Connection) -> None:
-    """Close the socket without sending anything. Unlike after `close()`, the application's own `close()` will not raise."""
+    """Close the socket without sending anything, in such a way that a later `close()` by the application does not raise."""
     connection._force_close()  # type: ignore[attr-defined]
 
 
@@ -65,7 +65,7 @@ def _refuse(sql: str | bytes, unbuffered: bool = False) -> NoReturn:
 
 
 def _refuse_to_reconnect(sock: object = None) -> NoReturn:
-    """`ping(reconnect=True)` calls this. On a new connection, each statement would commit immediately."""
+    """Raise an error when `ping(reconnect=True)` tries to reconnect, because later statements would commit immediately."""
     raise pymysql.OperationalError(
         CR.CR_SERVER_GONE_ERROR, "the connection was lost along with its transaction, so it cannot reconnect"
     )

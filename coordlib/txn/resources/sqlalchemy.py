@@ -51,7 +51,7 @@ _BRANCH: Final = "coordlib_branch"
 
 
 class _EngineResource(ResourceBase):
-    """What `SQLAlchemy` and `AsyncSQLAlchemy` share. `engine` is a blocking one."""
+    """The base class of `SQLAlchemy` and `AsyncSQLAlchemy`. Its `engine` argument is always a synchronous `Engine`."""
 
     _DRIVERS: ClassVar[tuple[str, ...]]
     _OPTIONS: ClassVar[set[str]]
@@ -98,7 +98,7 @@ class _EngineResource(ResourceBase):
     # -- the resource
 
     def attach(self, find_transaction: Callable[[], CurrentTransaction | None], _: object) -> None:
-        """See `Django.attach`."""
+        """Store the function that finds the caller's current transaction. `Cluster.resource` calls this on registration."""
         self._find_transaction = find_transaction
 
     def open(self, cluster: bytes) -> None:
@@ -110,7 +110,7 @@ class _EngineResource(ResourceBase):
         self._adapter.close()
 
     def is_conflict(self, error: BaseException) -> bool:
-        """See `PostgreSQL.is_conflict` and `MariaDB.is_conflict`. SQLAlchemy wraps their errors."""
+        """Return True if `error`, or the driver's error that it wraps, is a conflict after which a retry may succeed."""
         while isinstance(error, DBAPIError | BranchFailed):
             cause = error.orig if isinstance(error, DBAPIError) else error.__cause__
             if cause is None:
@@ -136,7 +136,7 @@ class _EngineResource(ResourceBase):
     def begin_on(
         self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> Any:
-        """Begin a branch of the adapter, and raise its errors as SQLAlchemy does."""
+        """Begin a PostgreSQL or MariaDB branch on `connection`, converting the driver's errors to SQLAlchemy's."""
         enlist = getattr(self._adapter, "enlist_managed", self._adapter.enlist)
         try:
             return enlist(connection.connection.dbapi_connection, gtid, bqual, remaining_s)
@@ -188,23 +188,25 @@ class _EngineResource(ResourceBase):
 
 class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
     """
-    The database of a SQLAlchemy engine as a resource.
+    A resource that lets the sessions and connections of a SQLAlchemy engine take part in transactions.
 
-    ```python
-    orders = cluster.resource(SQLAlchemy("orders", engine))
-    with cluster.transaction() as tx:
-        tx.enlist(orders).add(Order(number="o-1"))
-    ```
+    Enlisting the resource returns a `Session`, which commits together with the transaction::
+
+        orders = cluster.resource(SQLAlchemy("orders", engine))
+        with cluster.transaction() as tx:
+            tx.enlist(orders).add(Order(number="o-1"))
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
-        engine: For `postgresql+psycopg`, or for `mariadb+pymysql` or `mysql+pymysql` if the server is MariaDB.
-        connect_timeout: The number of seconds that the engine may take to connect, unless its URL or `connect_args` set a
-            timeout. It also limits `pool_pre_ping` and a `creator`, which is called on another thread for that purpose.
-        options: As for `PostgreSQL` or `MariaDB`: `is_durable`, `has_markers` and `idle_max`.
+        engine: An engine for `postgresql+psycopg`, or for `mariadb+pymysql` or `mysql+pymysql` if the server is
+            MariaDB.
+        connect_timeout: The number of seconds that the engine may take to connect, unless its URL or `connect_args` set
+            a timeout. It also limits `pool_pre_ping` and a `creator`, which is called on another thread for that
+            purpose.
+        options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
 
     Raises:
-        ConfigError: The engine has another dialect or driver, or an option is unknown.
+        ConfigError: The engine's dialect or driver is not supported, or an option is unknown.
     """
 
     _DRIVERS = ("postgresql+psycopg", "mariadb+pymysql", "mysql+pymysql")
@@ -239,11 +241,14 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         return connect_in_time(creator, lambda late: late.close(), self._connect_timeout)
 
     def resolve(self, target: object) -> object:
-        """Return the session that a `scoped_session` stands for in this thread or request, and anything else unchanged."""
+        """
+        Return the current thread's or request's session if `target` is a `scoped_session`, and otherwise `target`
+        itself.
+        """
         return target() if isinstance(target, scoped_session) else target
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLAlchemyBranch:
-        """Begin a branch with a new session. That is closed when the branch ends, and its objects stay loaded."""
+        """Begin a branch with a new session. The session is closed when the branch ends, and its objects are not expired."""
         session = Session(self.engine, **_SESSION_OPTIONS)
         return SQLAlchemyBranch(self, session, gtid, bqual, remaining_s, owns_session=True)
 
@@ -254,7 +259,7 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         Begin a branch on the application's session or connection.
 
         Raises:
-            UsageError: It is in a transaction, or it is a connection of another engine.
+            UsageError: `target` is already in a transaction, or is a connection from another engine.
         """
         if not isinstance(target, Session | Connection):
             raise FlavourError(
@@ -265,11 +270,20 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
 
 class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
     """
-    Like `SQLAlchemy`, but for an `AsyncEngine`. It opens its own connections as the engine does, in other event loops.
+    The asynchronous counterpart of `SQLAlchemy`, for an `AsyncEngine`.
+
+    Enlisting the resource in a transaction of an `AsyncCluster` returns an `AsyncSession`::
+
+        orders = await cluster.resource(AsyncSQLAlchemy("orders", engine))
+        async with cluster.transaction() as tx:
+            session = await tx.enlist(orders)
+            session.add(Order(number="o-1"))
+
+    For recovery, the resource opens additional connections with the engine's settings, each in a separate event loop.
 
     Args:
-        engine: For `postgresql+psycopg` or `postgresql+asyncpg`. psycopg must be installed for both.
-        options: As for `PostgreSQL`: `is_durable` and `idle_max`.
+        engine: An engine for `postgresql+psycopg` or `postgresql+asyncpg`. psycopg must be installed in both cases.
+        options: `is_durable` and `idle_max`, as for `PostgreSQL`.
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
@@ -294,19 +308,19 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         return await_only(asyncio.wait_for(greenlet_spawn(creator), self._connect_timeout))
 
     def resolve(self, target: object) -> object:
-        """Like `SQLAlchemy.resolve`, but for an `async_scoped_session`."""
+        """Return the current session if `target` is an `async_scoped_session`, and otherwise `target` itself."""
         from sqlalchemy.ext.asyncio import async_scoped_session
 
         return target() if isinstance(target, async_scoped_session) else target
 
     def begin(self, *arguments: object) -> NoReturn:
-        """Raise `FlavourError`, because only `abegin` works."""
+        """Raise `FlavourError`, because an asynchronous resource must be used through `abegin`."""
         raise FlavourError(f"{self.name!r} is asynchronous: enlist it in a transaction of an AsyncCluster")
 
     async def abegin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncSQLAlchemyBranch:
-        """Like `SQLAlchemy.begin`, but with an `AsyncSession`."""
+        """Begin a branch with a new `AsyncSession`, which is closed when the branch ends."""
         from sqlalchemy.ext.asyncio import AsyncSession
 
         session = AsyncSession(self.engine, **_SESSION_OPTIONS)
@@ -320,7 +334,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         bqual: bytes,
         remaining_s: Callable[[], float],
     ) -> AsyncSQLAlchemyBranch:
-        """Like `SQLAlchemy.enlist`, but for an asynchronous session or connection."""
+        """Begin a branch on the application's `AsyncSession` or `AsyncConnection`. See `SQLAlchemy.enlist` for the errors."""
         blocking = getattr(target, "sync_session", None) or getattr(target, "sync_connection", None)
         if blocking is None:
             raise FlavourError(
@@ -334,7 +348,9 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
 
 class AsyncSQLAlchemyBranch(LoopBranch):
     """
-    A branch on an asynchronous session or connection. Its other attributes are those of the blocking branch.
+    A transaction branch on an asynchronous SQLAlchemy session or connection.
+
+    It wraps a `SQLAlchemyBranch`, and forwards all other attributes to it.
 
     Attributes:
         session: The application's session or connection.
@@ -386,7 +402,7 @@ class AsyncSQLAlchemyBranch(LoopBranch):
 
 
 class _Stage(Enum):
-    """How far a branch has come, as SQLAlchemy sees it."""
+    """The stages that a branch goes through from the point of view of its SQLAlchemy session."""
 
     OPEN = auto()
     SEALED = auto()  # the session has flushed for the last time
@@ -396,11 +412,11 @@ class _Stage(Enum):
 
 class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     """
-    A branch on a session or a connection.
+    A transaction branch on a SQLAlchemy session or connection.
 
     Attributes:
-        session: The session, if there is one.
-        connection: The connection, which is None until the session takes one.
+        session: The session, or None if a plain connection was enlisted.
+        connection: The connection, which is None until the session acquires it.
     """
 
     def __init__(
@@ -455,7 +471,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             raise UsageError(f"a session enlisted with {name!r} still belongs to another transaction")
 
     def _unlink(self) -> None:
-        """Make the session or connection an ordinary one again."""
+        """Detach the branch from its session or connection, restoring their normal behaviour."""
         if self.connection is not None:
             self.connection.execution_options(**{_BRANCH: None})
         if self.session is not None:
@@ -465,7 +481,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     # -- called by SQLAlchemy
 
     def begin_on(self, connection: Connection) -> None:
-        """Begin the adapter's branch on the connection that the session has just taken."""
+        """Begin the underlying database branch on the connection that the session has just acquired."""
         if connection is self.connection and self._failure is None:
             return  # it has begun a savepoint
         try:
@@ -509,7 +525,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             self._failure = self._failure or self._ended_by_application()
 
     def _close_session(self) -> None:
-        """Replace `Session.close`, which would roll back. Frameworks close their sessions before a callee has voted."""
+        """
+        Handle `Session.close` without rolling back a callee's work, since frameworks close sessions before the callee
+        votes.
+        """
         assert self.session is not None
         if not self.is_callee or self._stage is _Stage.ABANDONED:
             type(self.session).close(self.session)
@@ -569,7 +588,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             internals.seal(self._transaction)
 
     def in_stages(self, method: str) -> Stages | None:
-        """See `Branch`. A session that is not sealed has none, because its listeners may wait for anything."""
+        """
+        Return the step as resumable stages, or None before the session's final flush, because its listeners could
+        block.
+        """
         return None if self.needs_seal else super().in_stages(method)
 
     def commit(self) -> None:
@@ -581,7 +603,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         self._announce(is_committed=False)
 
     def abandon(self) -> None:
-        """See `Branch`. The application's session refuses work until the application rolls it back or closes it."""
+        """
+        Leave the branch to background recovery. The application's session is unusable until it is rolled back or
+        closed.
+        """
         if not self._must_close and not self._is_released:
             self._stage, self._failure = _Stage.ABANDONED, self._failure or self._ended_by_application()
             if self._branch is not None:

@@ -39,7 +39,7 @@ def announce_outcome(session: Session, is_committed: bool) -> None:
 
 
 def raise_wrapped(connection: Connection, error: BaseException) -> NoReturn:
-    """Raise a driver's error as a failed statement would. If the connection is dead, that also invalidates the pool."""
+    """Raise a driver's error wrapped in SQLAlchemy's exception type, and invalidate the pool if the connection is dead."""
     connection._handle_dbapi_exception(error, None, None, None, None)
 
 

@@ -52,7 +52,7 @@ _PRAGMAS_REFUSED: Final = frozenset(
 
 
 class _Connection(sqlite3.Connection):
-    """A connection that watches its cursors, and on which only the branch can end the transaction."""
+    """A SQLite connection that records failed statements, and prevents the application from ending the transaction."""
 
     failures: Failures
     allows_all = True  # statements of the resource itself
@@ -88,7 +88,10 @@ class _Connection(sqlite3.Connection):
 
     @contextlib.contextmanager
     def own_statements(self) -> Iterator[None]:
-        """Allow all statements, and return plain rows: these are the resource's own."""
+        """
+        Temporarily lift the restrictions on statements and reset the row factories, so that the resource can run its
+        own SQL.
+        """
         factories = self.row_factory, self.text_factory
         self.allows_all, self.row_factory, self.text_factory = True, None, str
         try:
@@ -99,7 +102,7 @@ class _Connection(sqlite3.Connection):
 
 
 class _Proxy(sqlite3.Connection):
-    """What the application gets. It may keep this, or a cursor. They must not work in the next transaction."""
+    """The connection object given to the application. It stops working when its transaction ends, as do its cursors."""
 
     def __init__(self, connection: _Connection) -> None:
         vars(self)["connection"] = connection
@@ -155,16 +158,23 @@ class _Cursor(sqlite3.Cursor):
 
 class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
     """
-    A SQLite database as a resource.
+    A SQLite database that can be used in transactions.
 
-    SQLite has no two-phase commit, so it must be alone in its transaction. Using another database, a service, an HTTP call,
-    replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or around it.
+    Enlisting the resource returns a `sqlite3.Connection`::
+
+        notes = cluster.resource(SQLite("notes", "notes.db"))
+        with cluster.transaction() as tx:
+            tx.enlist(notes).execute("CREATE TABLE IF NOT EXISTS notes (text)")
+
+    SQLite has no two-phase commit, so it must be alone in its transaction. Using another database, a service, an HTTP
+    call, replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or
+    around it.
 
     Args:
-        name: The name of the resource, unique in this cluster object.
-        path: Path of the file, or a URI that begins with `file:`.
+        name: The name of the resource, which must be unique within the cluster object.
+        path: The path of the file, or a URI that begins with `file:`.
         configure: Called with each new connection.
-        timeout: Seconds to wait for locks of other connections, outside of transactions.
+        timeout: The number of seconds to wait for other connections' locks outside a transaction.
         idle_max: The maximum number of idle connections to keep.
     """
 
@@ -187,7 +197,7 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         self._idle: IdleConnections[_Connection] = IdleConnections(idle_max, _Connection.close)
 
     def close(self) -> None:
-        """Close the idle connections. Live branches keep theirs."""
+        """Close the idle connections. Connections that are in use by a branch stay open."""
         self._idle.clear()
 
     def is_conflict(self, error: BaseException) -> bool:
@@ -217,7 +227,10 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         return []
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        """Raise UsageError, because a prepared branch can only belong to another database of the same name."""
+        """
+        Raise `UsageError`, because SQLite never prepares, so the branch must belong to another database with the same
+        name.
+        """
         raise UsageError(f"{self.name!r} is a SQLite database, and has no prepared branches")
 
     def _connect(self) -> _Connection:
@@ -310,7 +323,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
 
     def _interrupt(self) -> float:
-        """Interrupt the running statement. This is repeated until the branch ends, because later ones are not affected."""
+        """Interrupt the running statement. The watchdog repeats this until the branch ends, to catch later statements too."""
         with contextlib.suppress(sqlite3.ProgrammingError):  # the application has closed the connection
             self.connection.interrupt()
         return 0.0

@@ -36,11 +36,11 @@ _CHECK_EVERY_SECONDS: Final = 0.25
 _IDLE_CHECKS_MAX: Final = 20
 
 Action = Callable[[], float | None]
-"""What to do when the time is up. It returns the number of seconds after which it must be called again, or None."""
+"""A callback for an expired timer. It returns the number of seconds after which to call it again, or None to stop."""
 
 
 class Watchdog:
-    """Calls actions when their time is up. Thread-safe. Its thread ends when there has been nothing to watch for a while."""
+    """A thread-safe timer that runs callbacks on a background thread. The thread exits after it has been idle for a while."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -50,9 +50,10 @@ class Watchdog:
 
     def watch(self, descriptor: int, seconds: float) -> int:
         """
-        Shut a socket down after `seconds`, unless `unwatch` is first called with the returned number.
+        Shut down a socket after `seconds`. Return a number that can be passed to `unwatch` to cancel this.
 
-        A socket with an unread answer gets `GRACE_SECONDS` more, because its thread may be waiting for another server.
+        A socket with an unread reply gets an extra `GRACE_SECONDS`, because its thread may be waiting for another
+        server.
 
         Raises:
             OSError: The socket is closed.
@@ -60,7 +61,7 @@ class Watchdog:
         return self.call_after(seconds, _Socket(descriptor).expire)
 
     def call_after(self, seconds: float, action: Action) -> int:
-        """Like `watch`, but call `action`, which must neither block nor raise."""
+        """Schedule `action`, which must neither block nor raise, to run after `seconds`. Return a number for `unwatch`."""
         number = next(self._numbers)
         with self._lock:
             if self._thread is None:
@@ -71,7 +72,10 @@ class Watchdog:
         return number
 
     def unwatch(self, number: int) -> None:
-        """Cancel a call of `watch` or `call_after`. Idempotent."""
+        """
+        Cancel a timer that was started by `watch` or `call_after`. Do nothing if it has already fired or been
+        cancelled.
+        """
         with self._lock:
             self._watched.pop(number, None)
 
@@ -140,7 +144,8 @@ def connect_in_time(connect: Callable[[], C], close: Callable[[C], object], seco
     """
     Call `connect` on another thread, and raise `TimeoutError` if it has not returned after `seconds`.
 
-    The thread then lives until the driver gives up. If it gets a connection after all, it passes that to `close`.
+    After a timeout, the thread keeps running until the driver gives up. A connection that arrives late is passed to
+    `close`.
     """
     attempt = start_thread(connect, "coordlib-connect")
 
