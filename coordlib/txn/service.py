@@ -84,12 +84,12 @@ class Status(IntEnum):
     BUSY = 4  # another call of this branch is running: repeat the call
     VOTED = 5  # payload: [[resource, node, bqual], ...]
     READ_ONLY = 6  # nothing was written; the branch has ended
-    NO = 7  # payload: the reason, as text; a nested callee did not vote, and may have committed independently
-    ENDED = 8  # only in the vote of an exported call: like NO, because the transaction has timed out
+    NO = 7  # payload: the reason, as text; the branch has rolled back
+    ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     CONFLICT = 10  # payload: the reason, as text
-    UNSURE = 11  # payload: the reason, as text; a callee down the chain did not vote, and may have committed by itself
-    LATE = 12  # only in the vote of an exported call: as NO, because the transaction's time is over
+    UNSURE = 11  # payload: the reason, as text; a nested callee did not vote, and may have committed independently
+    LATE = 12  # only in the vote of an exported call: like NO, because the transaction has timed out
 
 
 class ServiceCall(NamedTuple):
