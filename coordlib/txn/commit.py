@@ -469,7 +469,7 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     deadline_ms = context.clock() + GRACE_MS
     try:
         while waiting:
-            waiting = yield from _tell_gen(tx, waiting, True, deadline_ms, heuristics, context)
+            waiting = yield from _send_outcome_gen(tx, waiting, True, deadline_ms, heuristics, context)
             if waiting and context.clock() + RETRY_SECONDS * 1000 >= deadline_ms:
                 break
             if waiting:
@@ -516,7 +516,7 @@ def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable
     try:
         if waiting:
             deadline_ms = context.clock() + ABORT_MS
-            waiting = yield from _tell_gen(tx, waiting, False, deadline_ms, heuristics, context)
+            waiting = yield from _send_outcome_gen(tx, waiting, False, deadline_ms, heuristics, context)
     except BaseException:
         context.finish_later(Unfinished(tx.gtid, False, tuple(waiting)))
         raise
@@ -527,7 +527,7 @@ def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable
     yield from _report_heuristics_gen(tx, False, heuristics, context)
 
 
-def _tell_gen(
+def _send_outcome_gen(
     tx: TransactionRecord,
     participants: Sequence[Participant],
     commit: bool,

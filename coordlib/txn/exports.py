@@ -119,7 +119,9 @@ class Callee(RemoteParticipant):
         super().__init__("", 0, gtid, 0, 0)
         self.label = f"the callee of {name.partition('?')[0]}"  # a URL's query may contain secrets
         self.vote: PrepareResult | None = None
-        self._is_told = False  # True if the last `finish` sent a message, so that there is a reply to read
+        self._awaits_reply = (
+            False  # True if the last `finish` sent a message, so that there is a reply to read
+        )
 
     def __repr__(self) -> str:
         return f"<{self.label}>"
@@ -145,11 +147,11 @@ class Callee(RemoteParticipant):
             # waiting until the deadline.
             body = Transactions.resolve.encode(self._call.gtid)
             return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
-        self._is_told = bool(self.prepared)
-        return super().finish(commit, deadline_ms) if self._is_told else _NOTHING
+        self._awaits_reply = bool(self.prepared)
+        return super().finish(commit, deadline_ms) if self._awaits_reply else _NOTHING
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
-        return super().read_finish(commit, outcome) if self._is_told else FinishResult(True)
+        return super().read_finish(commit, outcome) if self._awaits_reply else FinishResult(True)
 
 
 class _Listeners:

@@ -92,10 +92,10 @@ def unpin_gen(
     If the request fails, the branches are passed to `forget_later`.
     """
     request = Request(RequestKind.COMMAND, Transactions.forget.encode(branches), deadline_ms, to=ALL_HIGHEST)
-    is_told = False
+    is_reported = False
     try:
         (outcome,) = yield Together([request])
-        is_told = not isinstance(outcome, Failure)
+        is_reported = not isinstance(outcome, Failure)
     finally:
-        if not is_told:
+        if not is_reported:
             forget_later(branches)

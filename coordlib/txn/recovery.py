@@ -259,7 +259,7 @@ def sweep_gen(
             after = gtid
             for name, where, bqual in branches:
                 resource = reachable.get(name)
-                if resource is not None and _can_tell(resource, bqual, where == node):
+                if resource is not None and _can_check_branch(resource, bqual, where == node):
                     pending.append((gtid, bqual, resource))
     for gtid, bqual, resource in pending:
         if (gtid, bqual) not in seen or recovery.is_live(gtid) or resource.name not in reachable:
@@ -286,7 +286,7 @@ def sweep_gen(
     return found
 
 
-def _can_tell(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool:
+def _can_check_branch(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool:
     """Return True if this process can check whether a branch has finished, which it cannot in another replica's journal."""
     return not isinstance(resource, JournalResource) or was_prepared_here or resource.holds(bqual)
 
@@ -304,7 +304,7 @@ def _sweep_pins_gen(
             continue
         if resource is LISTENERS:
             has_finished = yield from _is_abandoned_gen(gtid, bqual, recovery)
-        elif _can_tell(resource, bqual, where == node):
+        elif _can_check_branch(resource, bqual, where == node):
             try:
                 prepared: list[PreparedBranch] = yield Do(resource.prepared)
             except Exception:
@@ -362,7 +362,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     # A participant that has not prepared was read-only, and has ended.
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
-                participants = yield from _tell_gen(gtid, participants, bool(is_committed), recovery)
+                participants = yield from _send_outcome_gen(gtid, participants, bool(is_committed), recovery)
                 # A callee asks for the outcome itself. If it has died, another of its processes finishes its branches.
                 participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
@@ -383,7 +383,7 @@ def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[bool | None]:
     return None if status == TxStatus.UNKNOWN else bool(status == TxStatus.COMMITTED)
 
 
-def _tell_gen(
+def _send_outcome_gen(
     gtid: bytes, participants: Sequence[Participant], commit: bool, recovery: Recovery
 ) -> OpGen[list[Participant]]:
     """Send the outcome to `participants`, and return the participants that have not finished yet."""

@@ -248,7 +248,7 @@ class ServiceBranches:
             reply = yield from self._prepare_gen(branch)
             if failure and reply.status == Status.VOTED:
                 # Preparing is the only reliable way to find out whether a database has written anything.
-                yield from self._tell_gen(branch, False)
+                yield from self._send_outcome_gen(branch, False)
                 reply = self._end(branch, False, ServiceReply(Status.NO))
             if reply.status == Status.NO:
                 return ServiceReply(Status.LATE if is_late else Status.NO, failure or reply.payload)
@@ -348,10 +348,10 @@ class ServiceBranches:
 
     def _prepare_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.missing_vote:
-            yield from self._tell_gen(branch, False)
+            yield from self._send_outcome_gen(branch, False)
             return self._end(branch, False, ServiceReply(Status.UNSURE, branch.missing_vote))
         if branch.doomed or branch.is_abort_requested:
-            yield from self._tell_gen(branch, False)
+            yield from self._send_outcome_gen(branch, False)
             status = Status.CONFLICT if branch.has_conflict else Status.NO
             return self._end(branch, False, ServiceReply(status, branch.doomed or "it was told to abort"))
         voters = list(branch.participants)
@@ -366,7 +366,7 @@ class ServiceBranches:
         failed = failed or loss_of(locks)
         if failed is not None:
             # If a branch stays prepared because its rollback fails, recovery finds it in its resource.
-            yield from self._tell_gen(branch, False)
+            yield from self._send_outcome_gen(branch, False)
             return self._end(branch, False, self._vote_no(failed))
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
@@ -401,7 +401,7 @@ class ServiceBranches:
             not commit or branch.state is BranchState.PREPARED, "cannot commit: the branch has not prepared"
         )
         branch.decision = commit
-        waiting, finished, heuristics = yield from self._tell_gen(branch, commit)
+        waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit)
         payload = [finished, [[bqual, finish.value] for bqual, finish in heuristics]]
         if not commit:
             waiting = [participant for participant in waiting if not participant.is_remote]  # remote ones ask
@@ -424,7 +424,7 @@ class ServiceBranches:
         listeners = {each.branch.bqual for each in local if each.branch.resource is LISTENERS}
         was_never_listed = bool(listeners) and (yield from is_listening_gen(min(listeners), self._recovery))
         branch.participants = list(local)
-        waiting, finished, heuristics = yield from self._tell_gen(branch, False)
+        waiting, finished, heuristics = yield from self._send_outcome_gen(branch, False)
         branch.participants = waiting
         if not waiting:
             was_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
@@ -432,7 +432,7 @@ class ServiceBranches:
             self._end(branch, was_committed, _ENDED)
             yield from _report_gen(branch, was_committed if is_known else None)
 
-    def _tell_gen(
+    def _send_outcome_gen(
         self, branch: ServiceBranch, commit: bool
     ) -> OpGen[tuple[list[Participant], list[bytes], list[tuple[bytes, Finish]]]]:
         deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX

@@ -44,33 +44,33 @@ class Names:
 
     def __init__(self) -> None:
         self.known: dict[str, tuple[str, ...]] = {}
-        self._asked: set[str] = set()
+        self._resolving: set[str] = set()
         self._waker = Waker()
         self.fileno = self._waker.fileno
         self.clear = self._waker.clear
 
     def look_up(self, host: str) -> None:
         """Start resolving `host` in a background thread, unless a lookup of that host is already in progress."""
-        if host in self._asked:
+        if host in self._resolving:
             return
-        self._asked.add(host)
+        self._resolving.add(host)
         try:
-            threading.Thread(target=self._ask, args=(host,), name="coordlib-names", daemon=True).start()
+            threading.Thread(target=self._resolve, args=(host,), name="coordlib-names", daemon=True).start()
         except RuntimeError:  # no thread can be started now; this counts as a lookup without an answer
-            self._end(host)
+            self._finish_lookup(host)
 
-    def is_asked(self, host: str) -> bool:
+    def is_resolving(self, host: str) -> bool:
         """Return True if a lookup of `host` is in progress."""
-        return host in self._asked
+        return host in self._resolving
 
-    def _ask(self, host: str) -> None:
+    def _resolve(self, host: str) -> None:
         try:
             self.known[host] = find_addresses(host)
         except OSError:
             pass  # keep the result of the last successful lookup
         finally:
-            self._end(host)
+            self._finish_lookup(host)
 
-    def _end(self, host: str) -> None:
-        self._asked.discard(host)
+    def _finish_lookup(self, host: str) -> None:
+        self._resolving.discard(host)
         self._waker.wake()
