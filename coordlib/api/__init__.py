@@ -1,12 +1,13 @@
 """
-What users hold: one folder for each feature, and `core` for what they share.
+The objects that applications use. Each feature has its own package, and `core` contains the code that they share.
 
-Begin with `cluster`: `Cluster`, and the client behind it. Then read `locks.lock`: all handles are built like `Lock`.
+Start with `cluster`, which defines `Cluster` and the client behind it. Then read `locks.lock`, because the other
+features follow the same pattern as `Lock`:
 
-* Each operation is a generator of requests (`coordlib.ops.request`), written once. Its name ends in `_gen`.
-* Two thin classes run it: `Lock` on threads, `AsyncLock` in tasks.
-* A handle knows its cluster only as a `Node` (`core.base`). So the simulator runs the same operations on its own nodes.
-* In a transaction, a map keeps its reads and writes in a buffer (`core.write_buffer`).
+* Each operation is written once, as a generator of requests (`coordlib.ops.request`). Its name ends in `_gen`.
+* Two thin classes run the operations: `Lock` in threads and `AsyncLock` in asyncio tasks.
+* These objects access the cluster only through `Node` (`core.base`), so the simulator can run them on its own nodes.
+* Inside a transaction, a map keeps its reads and writes in a buffer (`core.write_buffer`).
 
-Elsewhere: two-phase commit (`coordlib.txn`), and the execution of commands (`coordlib.machine`).
+Two-phase commit is implemented in `coordlib.txn`, and commands are executed in `coordlib.machine`.
 """

@@ -1,8 +1,9 @@
-"""Ids, minted by this process. The cluster grants it a worker number, and windows of time to use it.
+"""
+Id generators that mint ids locally, using a worker number and a time window granted by the cluster.
 
-A generator has one `Minter`, shared by all threads or tasks of this process, and one *lease*: a worker number and a
-window of id time. The window is extended while ids are minted. Minting does not ask the cluster, and waits only if the
-window has ended.
+A generator has one `Minter`, which all threads or tasks of the process share, and one *lease*, which consists of a
+worker number and a window of id time. The window is extended in the background as long as ids are being minted, so
+minting only has to wait for the cluster when the window has expired.
 
 ::
 
@@ -10,10 +11,10 @@ window has ended.
       ▲                           │
       └──the window lapsed, or another process has the lease: another worker──┘       close(): RETURN
 
-Each generator has at most one request for a window at a time, in the background. All callers that need a window wait
-for it together, each until its own deadline.
+Each generator has at most one window request in flight. All callers that need a window wait for that request, each
+until its own deadline.
 
-Elsewhere: the format of ids (`coordlib.ids`), and the grants of windows (`machine.ids`).
+The id format is defined in `coordlib.ids`, and windows are granted by `machine.ids`.
 """
 
 from __future__ import annotations
@@ -54,25 +55,25 @@ __all__ = ["AsyncIds", "Generators", "Ids", "deconstruct_default"]
 log = logging.getLogger("coordlib")
 
 FIRST_WINDOW_MS: Final = 10_000
-"""Short, because a killed process blocks its worker number for so long."""
+"""The length of the first window. It is short because a killed process blocks its worker number until the window expires."""
 
 WINDOW_MS_MAX: Final = 600_000
-"""Replicated as `ids_window_ms_max`: a restore from a backup skips so much time."""
+"""The longest window. Replicated as `ids_window_ms_max`, because restoring a backup skips this amount of id time."""
 
 AHEAD_MS: Final = 1000
 """How far ids may run ahead of the clock before minting waits."""
 
 WINDOW_UNITS_MIN: Final = 8
-"""The shortest window, in units. With fewer, a layout with long units would renew it for each id."""
+"""The shortest window, in time units. Without this minimum, a layout with long units would renew for every id."""
 
 RETRY_MS: Final = 1000
-"""How soon to ask again after a refused renewal, while ids are minted."""
+"""The delay before a refused renewal is retried, provided that ids are still being minted."""
 
 _ASKING: Final = "asking"
 
 
 class _Lease(NamedTuple):
-    """The latest grant of the cluster."""
+    """The worker number and time window that the cluster granted most recently."""
 
     worker: int
     number: int
@@ -82,11 +83,11 @@ class _Lease(NamedTuple):
 
 class _IdsBase:
     """
-    What `Ids` and `AsyncIds` share.
+    The base class of `Ids` and `AsyncIds`, which manages the lease.
 
     Args:
-        clock_ns, fast_clock_ns: Of this process; see `Minter`.
-        begin: Runs an operation in the background; raises if the node is closed.
+        clock_ns, fast_clock_ns: The local clocks. See `Minter`.
+        begin: A function that runs an operation in the background, and raises if the node is closed.
         on_exhausted: See `Minter`.
     """
 
@@ -120,16 +121,16 @@ class _IdsBase:
             on_renewal_due=self._renewal_due,
             on_forked=self._begin_without_lease,
         )
-        # No window of this process has reached beyond this unit.
+        # The latest end of any window that this process has held.
         self._reached_unit = 0
         self._is_revoked = False
         self._begin_without_lease()
         self._leases = self._renewals = 0
 
     def _begin_without_lease(self) -> None:
-        """At first, and in a forked child, since the lease is its parent's."""
+        """Reset the lease state. This is also called in a forked child, which must not use its parent's lease."""
         self._lease: _Lease | None = None
-        # Each use is one step for the interpreter. So there is no lock, which a signal handler could find taken.
+        # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
         self._asking: dict[str, object] = {}
         self._waiting: dict[Request, bool] = {}
 
@@ -138,22 +139,26 @@ class _IdsBase:
 
     @property
     def worker(self) -> int | None:
-        """The current worker number of this process's ids; None before the first id."""
+        """The worker number that this process currently uses, or None before the first id is minted."""
         return self._minter.info().worker
 
     @property
     def window_ends(self) -> datetime | None:
-        """Until when ids can be minted without asking the cluster (UTC, by the ids' own time); None before the first."""
+        """
+        The time (UTC) until which ids can be minted without contacting the cluster, or None before the first id is
+        minted.
+        """
         info = self._minter.info()
         return None if info.worker is None else self.layout.start_of(info.until_unit)
 
     @property
     def counters(self) -> dict[str, int]:
         """
-        Counts of this process. Keys are stable, more may come.
+        Statistics about this generator in this process. Existing keys are stable, but new ones may be added.
 
-        `leases` taken and `renewals`; units `borrowed` because more ids were asked for than their time has;
-        `regressions` of the clock; how often a mint had to wait for its time (`waits`).
+        `leases` and `renewals` count the windows that were granted and extended. `borrowed` counts the time units that
+        were used early because demand exceeded the layout's rate. `regressions` counts how often the clock stepped
+        back, and `waits` how often minting had to wait for the clock.
         """
         info = self._minter.info()
         return {
@@ -188,10 +193,10 @@ class _IdsBase:
                 yield Pause(min(need.seconds, left_seconds))
             if need.seconds <= left_seconds:
                 return
-            # Or the clock has gone back by more than the request timeout.
+            # This also happens if the clock has stepped back by more than the request timeout.
             raise Overloaded(
-                f"ids {self.name!r}: more are minted than the layout {self.layout.name!r} has time for; no id was "
-                "minted. Mint less, or under several names"
+                f"ids {self.name!r} are requested faster than the layout {self.layout.name!r} allows; no "
+                "id was minted. Mint more slowly, or spread the load over several generators"
             )
 
     def _await_window_gen(self, deadline: int) -> OpGen[None]:
@@ -203,14 +208,14 @@ class _IdsBase:
             problem = "has no window yet" if self._lease is None else "has used up its window"
             raise IdLeaseExpired(
                 f"this process {problem} for ids {self.name!r}, and the cluster granted none within "
-                f"{self._node.request_timeout_ms / 1000:g} s; no id was minted. Look at `coordlib status`",
+                f"{self._node.request_timeout_ms / 1000:g} s; no id was minted. Check `coordlib status`",
                 name=self.name,
             ) from silence
         finally:
             self._waiting.pop(wait, None)
 
     def _join(self, wait: Request) -> None:
-        # Add first: a request that is on its way wakes `wait`, or has ended already and is made again.
+        # Register first, so that either a request in flight wakes `wait`, or it has finished and a new one is sent.
         self._waiting[wait] = True
         self._ask()
 
@@ -220,31 +225,32 @@ class _IdsBase:
         try:
             self._ask()
         except CoordError:
-            pass  # the cluster was just closed: this id is still good, and the next call raises
+            pass  # the cluster was just closed; this id is still valid, and the next call raises
 
     def _ask(self) -> None:
-        """Begin a request for a window, unless one is under way. Does not block."""
+        """Start a background request for a window, unless one is already in flight."""
         mine = object()
         if self._asking.setdefault(_ASKING, mine) is not mine:
             return
         try:
             self._begin(self._window_gen())
         except BaseException:
-            # Ctrl-C, or the node is closed. If the request was sent, a second one does no harm.
+            # We were interrupted, or the node is closed. If the request was already sent, a second one is harmless.
             self._asking.pop(_ASKING, None)
             raise
 
     def _window_gen(self) -> OpGen[None]:
-        """Ask for a window until it is granted or refused, then wake all that wait for it."""
+        """Request a window until it is granted or refused, then wake all waiting callers."""
         error: CoordError | None = None
         try:
             yield from self._extend_or_lease_gen()
         except CoordError as refusal:
             error = refusal
-            # Minting goes on until the old window ends. A later id tries again.
+            # Minting continues until the old window expires, and a later mint triggers a retry.
             self._minter.retry_renewal(RETRY_MS)
             if not self._is_revoked:
-                # Callers that wait get the error. A warning for each could be thousands of lines in a second.
+                # Waiting callers receive the error anyway, and warning about each could log thousands of lines per
+                # second.
                 log.log(
                     logging.DEBUG if self._waiting else logging.WARNING,
                     "ids %r: no new window: %s",
@@ -259,7 +265,7 @@ class _IdsBase:
         self._wake(error)
 
     def _wake(self, error: CoordError | None) -> None:
-        """Let all waiting callers try again, or fail."""
+        """Wake all callers that are waiting for a window. They raise `error` if it is given, and retry otherwise."""
         ended = [wait for wait in list(self._waiting) if self._waiting.pop(wait, False)]
         for wait in ended:
             wait.reply, wait.error = (b"", None) if error is None else (None, error)
@@ -277,7 +283,8 @@ class _IdsBase:
             except NotHolder:
                 self._lease = None
             except (SessionExpired, LeadershipLost):
-                # Leases outlive sessions. If the answer with a new lease was lost, its first window is lost, too.
+                # Leases outlive sessions, so retry. If the lost reply granted a new lease, its first window goes
+                # unused.
                 pass
 
     def _lease_gen(self) -> OpGen[None]:
@@ -294,10 +301,10 @@ class _IdsBase:
         body = IdWindows.lease.encode(self._generator_name, fields, window_ms)
         reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
         worker, number, from_unit, until_unit, now_unit, _ = commands.decode_reply(reply)
-        from_unit = max(1, from_unit)  # no id is 0
+        from_unit = max(1, from_unit)  # so that no id is 0
         if from_unit >= until_unit:
             raise IdLeaseExpired(
-                f"the time of ids {self.name!r} begins now, at their epoch; no id was minted. Ask again",
+                f"the time of ids {self.name!r} begins now, at their epoch; no id was minted. Try again",
                 name=self.name,
             )
         lease = _Lease(worker, number, from_unit, until_unit)
@@ -305,7 +312,7 @@ class _IdsBase:
             yield from self._give_back_gen(lease, from_unit, FOREVER_MS)
             return
         if now_unit == 0:
-            # Minting stops after the longest window, unless the clocks reach the epoch. Warn in time.
+            # Unless the clocks reach the epoch, minting stops after the longest window, so warn early.
             log.warning(
                 "ids %r: the time of the cluster is before their epoch, %s, which its clocks must reach within %d s: set "
                 "the clocks, or use another name with an earlier epoch",
@@ -317,7 +324,7 @@ class _IdsBase:
         self._leases += 1
         self._window_ms = window_ms
         info = self._minter.info()
-        # Id time never goes back, even if the date has.
+        # Id time never goes backwards, even if the cluster's date does.
         now_unit = max(now_unit, min(info.now_unit, info.until_unit))
         reached, self._reached_unit = self._reached_unit, max(self._reached_unit, until_unit)
         self._lease = lease
@@ -329,7 +336,7 @@ class _IdsBase:
             extra={"event": "ids.leased", "generator": self.name, "worker": worker},
         )
         if until_unit <= reached:
-            # The whole window is before ids that were already minted. Ask for a later end.
+            # The whole window lies before ids that were already minted, so ask for an extension.
             yield from self._renew_gen(lease, window_ms, reached)
 
     def _renew_gen(self, lease: _Lease, window_ms: int, reached_unit: int | None = None) -> OpGen[None]:
@@ -349,8 +356,8 @@ class _IdsBase:
             self._minter.extend(until_unit, now_unit)
             if until_unit > reached or until_unit >= self.layout.units_max:
                 return
-            # The date is behind id time by a whole window, because it was corrected. Ask for no more than is needed:
-            # a killed process blocks its worker number for so long.
+            # The date was corrected and is now a whole window behind id time. Ask for no more than we need, because a
+            # killed process blocks its worker number until its window expires.
             wanted_ms = min(window_ms + (reached - now_unit) * self.layout.unit_ms, WINDOW_MS_MAX)
         if now_unit == 0:
             raise IdLeaseExpired(
@@ -359,15 +366,15 @@ class _IdsBase:
                 name=self.name,
             )
         raise IdLeaseExpired(
-            f"ids {self.name!r} of this process are ahead of the cluster's date by more than {WINDOW_MS_MAX} ms, the longest "
-            "window; no id was minted. Wait, or start this process again",
+            f"ids {self.name!r} of this process are ahead of the cluster's date by more than "
+            f"{WINDOW_MS_MAX} ms, the longest window; no id was minted. Wait, or restart this process",
             name=self.name,
         )
 
-    # -- the end
+    # -- shutdown
 
     def _revoke(self) -> None:
-        """Stop minting. Callers that wait for a window get an error."""
+        """Stop minting, and fail the callers that are waiting for a window."""
         self._is_revoked = True
         self._minter.revoke()
         self._wake(None)
@@ -378,7 +385,10 @@ class _IdsBase:
         self._minter.restart()
 
     def _return_gen(self, deadline_ms: int) -> OpGen[None]:
-        """After `_revoke`: return the rest of the window, so that another process can use the worker number."""
+        """
+        Give the unused part of the window back, so that another process can use the worker number. Call `_revoke`
+        first.
+        """
         lease, self._lease = self._lease, None
         if lease is not None:
             yield from self._give_back_gen(lease, self._minter.revoke(), deadline_ms)
@@ -388,10 +398,10 @@ class _IdsBase:
         try:
             yield Request(RequestKind.COMMAND, body, deadline_ms)
         except CoordError as error:
-            # The window expires, and frees the worker number.
+            # The worker number will be freed when the window expires.
             log.debug("ids %r: the rest of the window was not given back: %s", self.name, error)
 
-    # -- reading
+    # -- inspection
 
     def _inspect_gen(self, number: int) -> OpGen[IdInfo]:
         info = inspect(number, self.layout)
@@ -402,7 +412,7 @@ class _IdsBase:
 
 
 def deconstruct_default(name: str, layout: Layout) -> tuple[str, tuple[str], dict[str, Any]]:
-    """The call that Django writes into a migration for `default=ids.mint`. It asks the default's `deconstruct()`."""
+    """Return the import path and arguments that Django writes into a migration for a field with `default=ids.mint`."""
     return (
         "coordlib.contrib.django.id_default",
         (name,),
@@ -412,15 +422,23 @@ def deconstruct_default(name: str, layout: Layout) -> tuple[str, tuple[str], dic
 
 class Ids(_IdsBase):
     """
-    A generator of ids: 64 bits, positive, unique in the cluster under this name, for threads. Thread-safe.
+    A thread-safe generator of positive 64-bit ids, which are unique across the cluster for the generator's name.
 
-    Ids of one process rise strictly: if one call ends before another begins, its ids are smaller. Those of different
-    processes are roughly in the order of time. An iterator without an end, too: `next(ids)`.
+    Get a generator from `Cluster.ids`::
 
-    Minting does not ask the cluster and takes a fraction of a microsecond. Only the first id waits for a window of
-    time. After that, windows are extended in the background while ids are minted. Without a quorum, minting goes on
-    until the window ends: 10 seconds at first, `window` after some minutes of minting. If nothing was minted for so
-    long, the next id waits for a new window, mostly of another worker.
+        order_ids = cluster.ids("orders")
+        order_id = order_ids.mint()
+        batch = order_ids.mint_many(100)
+
+    Within a process, ids are strictly increasing: if one call returns before another starts, its ids are smaller. Ids
+    from different processes are roughly ordered by time. The generator is also an infinite iterator, so `next(ids)`
+    works.
+
+    Minting is a local operation that takes a fraction of a microsecond. Only the first call waits for the cluster to
+    grant a time window, which is then extended in the background as long as ids are being minted. If the cluster loses
+    its quorum, minting continues until the window expires. The window is 10 seconds long at first, and grows to
+    `window` seconds after a few minutes of use. If it expires while the generator is idle, the next call waits for a
+    new window, usually with a different worker number.
 
     .. versionadded:: 0.1
     """
@@ -437,44 +455,46 @@ class Ids(_IdsBase):
             on_exhausted=self._wait_for,
         )
         self._in_blocks: dict[int, bool] = {}  # threads that are in mint_many()
-        # Directly the minter's method: a method in between would take a fifth longer.
+        # Bind the minter's method directly, because a wrapper would add 20% to each call.
         self.mint = self.next = self._minter.mint  # type: ignore[method-assign]
         vars(self.mint)["deconstruct"] = partial(deconstruct_default, self.name, layout)
 
     def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
         if threading.get_ident() in self._in_blocks:
-            raise need  # mint_many() waits itself, with one deadline for the whole block
+            raise need  # mint_many() does its own waiting, with one deadline for the whole block
         self._node.run(self._await_gen(need, self._node.clock() + self._node.request_timeout_ms))
 
     def mint(self) -> int:
         """
-        A new id. This method can be the default of a Django field or of a SQLAlchemy column.
+        Return a new id.
+
+        This method can be used as the default of a Django field or a SQLAlchemy column. If it raises, no id was minted.
 
         Raises:
-            IdLeaseExpired: The window has ended, and no other was granted within the cluster's `request_timeout`.
-            QuotaExceeded: All workers of the layout are in use; the message says when the first becomes free.
-            ConditionFailed: The cluster knows this name with another layout.
-            IdOverflow: The layout's time is used up.
-            Overloaded: More ids were asked for, by all threads, than the layout has time for.
+            IdLeaseExpired: The window has expired, and no new one was granted within the cluster's `request_timeout`.
+            QuotaExceeded: All worker numbers of the layout are in use. The message says when the next one becomes free.
+            ConditionFailed: This name is registered in the cluster with a different layout.
+            IdOverflow: The layout has run out of time bits.
+            Overloaded: The threads of this process requested ids faster than the layout allows.
             ClusterClosed: The cluster was closed.
-            UsageError: Called by a signal handler or a finaliser that interrupted a mint of the same generator. After
-                none of these errors was an id minted.
+            UsageError: The call came from a signal handler or finaliser that interrupted another call on this
+                generator.
         """
         return self._minter.mint()
 
     def next(self) -> int:
-        """The same as `mint`."""
+        """Return a new id. This is an alias of `mint`."""
         return self.mint()
 
     def mint_many(self, count: int) -> Sequence[int]:
         """
-        So many new ids at once, in order: all or none. Costs little more than one id.
+        Return `count` new ids in ascending order, at little more than the cost of minting one.
 
-        A `range` where the layout's worker is lowest, as in the default one; else a sequence that is as cheap to
-        hold. At most what the layout has in a second.
+        Either all of the ids are minted or none are. The result is a `range` if the layout has the worker in its lowest
+        bits, as the default layout does, and an equally compact sequence otherwise.
 
         Raises:
-            UsageError: `count` is negative, or more than that.
+            UsageError: `count` is negative, or exceeds the number of ids that the layout provides per second.
             CoordError: As for `mint`.
         """
         self._in_blocks[threading.get_ident()] = True
@@ -493,23 +513,28 @@ class Ids(_IdsBase):
 
     def inspect(self, number: int) -> IdInfo:
         """
-        The time, worker and sequence of an id of this generator, and the process that minted it.
+        Return the time, worker and sequence number of an id from this generator, and the process that minted it.
 
-        `node` is the name of the client that had the worker then. It is None if the cluster does not know any
-        more: it remembers the last 8 windows of each worker.
+        The result's `node` is the name of the client that held the worker number at that time. The cluster only
+        remembers the last 8 windows of each worker, so `node` is None for older ids.
 
         Raises:
-            UsageError: It is no id of this layout.
-            NoQuorum: The cluster could not be asked.
+            UsageError: `number` is not a valid id in this layout.
+            NoQuorum: The cluster could not be reached.
         """
         return self._node.run(self._inspect_gen(number))
 
 
 class AsyncIds(_IdsBase):
     """
-    `Ids` for tasks: nothing blocks the event loop, and an id that needs no new window is there without suspending.
+    The asyncio version of `Ids`.
 
-    An iterator without an end, too: `async for number in ids`.
+    Get a generator from `AsyncCluster.ids`::
+
+        order_id = await cluster.ids("orders").mint()
+
+    Minting never blocks the event loop, and only suspends the task when it has to wait for a window or for the clock.
+    The generator is also an infinite asynchronous iterator, so `async for number in ids` works.
 
     .. versionadded:: 0.1
     """
@@ -526,18 +551,21 @@ class AsyncIds(_IdsBase):
         )
 
     async def mint(self) -> int:
-        """See `Ids.mint`. A task that is cancelled while it waits takes no window from others who wait."""
+        """
+        Return a new id, like `Ids.mint`. Cancelling a waiting task does not affect other tasks that are waiting for a
+        window.
+        """
         try:
             return self._minter.mint()
         except (NeedsWindow, NeedsWait):
             return await self._node.arun(self._mint_gen())
 
     async def next(self) -> int:
-        """The same as `mint`."""
+        """Return a new id. This is an alias of `mint`."""
         return await self.mint()
 
     async def mint_many(self, count: int) -> Sequence[int]:
-        """See `Ids.mint_many`."""
+        """Return `count` new ids in ascending order. See `Ids.mint_many`."""
         try:
             return self._minter.mint_many(count)
         except (NeedsWindow, NeedsWait):
@@ -550,7 +578,7 @@ class AsyncIds(_IdsBase):
         return await self.mint()
 
     async def inspect(self, number: int) -> IdInfo:
-        """See `Ids.inspect`."""
+        """Return the parts of an id and the process that minted it. See `Ids.inspect`."""
         return await self._node.arun(self._inspect_gen(number))
 
 
@@ -558,22 +586,24 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 
 
 class Generators:
-    """A `PersistentComponent` with the generators by name, so that all callers who use a name share one worker."""
+    """A `PersistentComponent` that caches id generators by name, so that all users of a name share one worker number."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._generators: dict[str, Any] = {}  # all of them Ids, or all AsyncIds
+        self._generators: dict[str, Any] = {}  # either all Ids or all AsyncIds
         self._is_closed = False
 
     def get(self, handle: type[AnyIds], name: str, layout: Layout | None, window: float) -> AnyIds:
         """
+        Return the generator called `name`, creating it on first use.
+
         Raises:
-            UsageError: The name is in use with another layout.
-            ConfigError: The window is not 0.1 to 600 seconds long.
+            UsageError: The name is already in use with a different layout.
+            ConfigError: `window` is not between 0.1 and 600 seconds.
         """
         window_ms = milliseconds(window, "window", low=100, high=WINDOW_MS_MAX)
         if layout is not None and not isinstance(layout, Layout):
-            raise UsageError(f"layout is a coordlib.ids.Layout; got {layout!r}")
+            raise UsageError(f"layout must be a coordlib.ids.Layout; got {layout!r}")
         found = self._generators.get(name) if isinstance(name, str) else None
         if found is None:
             found = self._generators.setdefault(name, handle(self._node, name, layout or DEFAULT, window_ms))
@@ -581,13 +611,16 @@ class Generators:
                 found._revoke()
         if layout is not None and found.layout != layout:
             raise UsageError(
-                f"ids {name!r} of this cluster are in use here with the layout {found.layout}, not {layout}: take another "
-                "name"
+                f"ids {name!r} are already in use in this process with the layout {found.layout}, not "
+                f"{layout}: use another name"
             )
         return cast(AnyIds, found)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Give all windows back, so that their workers are free at once. Otherwise they lapse by themselves."""
+        """
+        Stop all generators and give their windows back, so that their worker numbers are freed without waiting for
+        expiry.
+        """
         self._is_closed = True
         generators = list(self._generators.values())
         for ids in generators:

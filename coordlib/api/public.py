@@ -1,4 +1,4 @@
-"""The names that `coordlib` exports in addition to its errors. It imports this module when one of them is first used."""
+"""The public names of `coordlib`, apart from its errors. The package imports this module lazily, on first use."""
 
 from coordlib.api.cluster.async_cluster import AsyncCluster, connect_async
 from coordlib.api.cluster.cluster import Cluster, connect, local

@@ -1,9 +1,10 @@
-"""Ids of 64 bits: minting, layouts, conversion to text, and reading the parts of an id. Also UUIDs of version 7.
+"""
+Tools for minting, inspecting and formatting 64-bit ids, and for generating version 7 UUIDs.
 
-Where to begin: `layout.py` describes the bits of an id, `minter.py` makes ids.
+Start with `layout.py`, which describes the bits of an id, and `minter.py`, which generates ids.
 
-This package works without a cluster, through `standalone()`. A cluster adds the guarantee that ids never repeat:
-`cluster.ids()` uses the same `Minter`, with windows of id time that the cluster grants to one process only.
+This package can be used without a cluster, through `standalone()`. A cluster adds the guarantee that ids never repeat
+across processes: `cluster.ids()` uses the same `Minter`, but with time windows that the cluster grants exclusively.
 """
 
 from __future__ import annotations

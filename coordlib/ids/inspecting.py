@@ -1,4 +1,4 @@
-"""Reading the parts of an id."""
+"""Splitting an id into its time, worker and sequence number."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ __all__ = ["IdInfo", "inspect"]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IdInfo:
     """
-    The parts of an id.
+    The decoded parts of an id.
 
-    `time` is the beginning of the id's time unit (UTC). `worker` is the full number of the worker.
-    `datacenter` is its high part if the layout has one, else None. `sequence` is the id's number within its
-    unit and worker. `node` is the node that minted it, if a cluster was asked and still knows.
+    Attributes:
+        time: The start of the time unit in which the id was minted, in UTC.
+        worker: The full worker number.
+        datacenter: The high bits of the worker number, or None if the layout has no data centre bits.
+        sequence: The position of the id among those of the same time unit and worker.
+        node: The node that minted the id, if a cluster was queried and still has that information.
     """
 
     id: int
@@ -31,8 +34,10 @@ class IdInfo:
     @property
     def worker_in_datacenter(self) -> int:
         """
-        The low part of `worker`, below `datacenter`: Twitter's worker, Discord's process. Without data
-        centres, all of it.
+        The worker number without its data centre bits.
+
+        This is what Twitter calls the worker and Discord the process. It equals `worker` if the layout has no data
+        centre bits.
         """
         return self.worker & ((1 << self.layout.worker_bits - self.layout.datacenter_bits) - 1)
 
@@ -47,10 +52,10 @@ class IdInfo:
 
 def inspect(number: int, layout: Layout = DEFAULT) -> IdInfo:
     """
-    Return the parts of an id that `layout` has minted. For ids of another layout the result is meaningless.
+    Split an id into its parts. The result is only meaningful if the id was minted with `layout`.
 
     Raises:
-        UsageError: It cannot be an id of this layout: it is negative or too large.
+        UsageError: `number` is negative, or too large for the layout.
     """
     unit, sequence, worker = layout.decompose(number)
     low_bits = layout.worker_bits - layout.datacenter_bits

@@ -1,15 +1,16 @@
-"""The layout of an id: how its 63 bits are divided between time, sequence and worker.
+"""
+Id layouts, which divide the 63 bits of an id between time, sequence number and worker number.
 
 ::
 
     worker lowest   bit 63: 0 | time | sequence | worker     DEFAULT, SONYFLAKE, JS53
     worker between  bit 63: 0 | time | worker | sequence     TWITTER, DISCORD, INSTAGRAM
 
-Bit 63 is never set, so an id is positive in every language with 64-bit integers. A *unit* is the layout's
-step of time (`unit_ms`), counted from its epoch. A *tick* is `unit << sequence_bits | sequence`: one counter,
-whose sequence carries into the time.
+Bit 63 is never set, so an id is positive in every language with 64-bit integers. Time is counted in *units* of
+`unit_ms` milliseconds since the layout's epoch. A *tick* is `unit << sequence_bits | sequence`, which combines both
+into one counter, so that an overflow of the sequence number carries into the time.
 
-This module only computes; it reads no clock.
+This module is pure arithmetic and never reads a clock.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ __all__ = [
 ]
 
 COORDLIB_EPOCH_MS: Final = 1_735_689_600_000
-"""2025-01-01T00:00Z: the default epoch."""
+"""The default epoch, 2025-01-01T00:00Z."""
 
 _ID_BITS: Final = 63
 _UNIX: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -50,26 +51,33 @@ def _checked(value: object, setting: str, low: int, high: int, advice: str) -> i
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
     """
-    The structure of ids. All programs that mint or read an id must use the same layout.
+    A description of how the bits of an id are divided between time, sequence number and worker number.
 
-    Two layouts are equal if all their fields are. Every valid layout has only positive ids below 2**63, and
-    each has a date.
+    Use one of the presets, such as `DEFAULT` or `JS53`, or define your own::
+
+        layout = Layout(time_bits=41, sequence_bits=14, worker_bits=8, name="busy")
+        order_ids = cluster.ids("orders", layout=layout)
+
+    All programs that mint or decode an id must use the same layout. Two layouts are equal if all their fields are
+    equal. Every id of a valid layout is below 2**63, is never negative, and can be converted to a date.
 
     Args:
-        time_bits: Number of bits that count units since the epoch. They are used up at `expires_at`.
-        sequence_bits: A worker has 2**sequence_bits ids in a unit, before minting borrows or waits.
-        worker_bits: 2**worker_bits processes can mint at the same time.
-        unit_ms: The step of time, 1 to 10,000 milliseconds.
-        epoch_ms: Milliseconds from 1970 to unit 0. None: the cluster's own epoch, 2025-01-01T00:00Z.
-        worker_is_lowest: True for the order time, sequence, worker; False for time, worker, sequence, as Twitter has it.
-        datacenter_bits: The high bits of the worker that are shown as a data centre (for Discord: the worker above its
-            process). They affect only reading; minting uses all worker numbers alike.
-        name: For people. Different layouts should have different names.
-        on_overflow: What to do when a unit's sequence is used up. "borrow" uses the next unit early, at most `max_ahead_ms`
-            ahead; "wait" waits for it.
+        time_bits: The number of bits that count time units since the epoch. They run out at `expires_at`.
+        sequence_bits: Each worker can mint 2**sequence_bits ids per time unit before `on_overflow` applies.
+        worker_bits: Up to 2**worker_bits processes can mint at the same time.
+        unit_ms: The length of a time unit, from 1 to 10,000 milliseconds.
+        epoch_ms: The start of unit 0, in milliseconds since 1970. None selects the default, 2025-01-01T00:00Z.
+        worker_is_lowest: True orders the fields as time, sequence, worker. False orders them as time, worker, sequence,
+            like Twitter's ids.
+        datacenter_bits: The number of high worker bits that are reported as a data centre (or, for Discord, as the
+            worker that contains the process). This only affects decoding, because minting treats all worker numbers
+            alike.
+        name: A name for use in messages. Different layouts should have different names.
+        on_overflow: What to do when the sequence numbers of a unit run out. "borrow" starts on the next unit early,
+            running at most `max_ahead_ms` ahead of the clock, and "wait" waits for the next unit.
 
     Raises:
-        ConfigError: The fields are invalid; the message gives valid ones.
+        ConfigError: The fields are invalid. The message suggests valid values.
     """
 
     time_bits: int
@@ -83,8 +91,8 @@ class Layout:
     on_overflow: Literal["borrow", "wait"] = "borrow"
 
     def __post_init__(self) -> None:
-        _checked(self.time_bits, "time_bits", 1, _ID_BITS, "41 of 1 ms last 69 years")
-        _checked(self.sequence_bits, "sequence_bits", 0, 32, "12 are 4096 ids in each unit")
+        _checked(self.time_bits, "time_bits", 1, _ID_BITS, "41 bits of 1 ms last 69 years")
+        _checked(self.sequence_bits, "sequence_bits", 0, 32, "12 bits give 4096 ids per unit")
         _checked(self.worker_bits, "worker_bits", 0, 32, "10 are 1024 workers")
         bits = self.time_bits + self.sequence_bits + self.worker_bits
         if bits > _ID_BITS:
@@ -122,47 +130,47 @@ class Layout:
         if self.on_overflow not in ("borrow", "wait"):
             raise ConfigError(f'on_overflow must be "borrow" or "wait", not {self.on_overflow!r}')
         if not isinstance(self.name, str) or not self.name:
-            raise ConfigError(f"name must be a text, not {self.name!r}")
+            raise ConfigError(f"name must be a non-empty string, not {self.name!r}")
 
     @property
     def epoch(self) -> int:
-        """Milliseconds from 1970 to unit 0."""
+        """The start of unit 0, in milliseconds since 1970."""
         return COORDLIB_EPOCH_MS if self.epoch_ms is None else self.epoch_ms
 
     @property
     def units_max(self) -> int:
-        """Number of units; the last one is `units_max - 1`."""
+        """The number of time units in the layout. Units are numbered from 0 to `units_max - 1`."""
         return 1 << self.time_bits
 
     @property
     def workers(self) -> int:
-        """Number of workers; the last one is `workers - 1`."""
+        """The number of available worker numbers, which range from 0 to `workers - 1`."""
         return 1 << self.worker_bits
 
     @property
     def sequences(self) -> int:
-        """Number of ids that one worker has in one unit."""
+        """The number of ids that one worker can mint per time unit."""
         return 1 << self.sequence_bits
 
     @property
     def expires_at(self) -> datetime:
-        """The time after which the layout has no more ids (UTC)."""
+        """The time (UTC) at which the layout runs out of ids."""
         return self.start_of(self.units_max)
 
     def with_epoch(self, epoch_ms: int) -> Layout:
-        """Return the same layout with another epoch, in milliseconds since 1970. Raises ConfigError if that is invalid."""
+        """Return a copy of this layout with another epoch, in milliseconds since 1970. Raise ConfigError if it is invalid."""
         return dataclasses.replace(self, epoch_ms=epoch_ms)
 
     def start_of(self, unit: int) -> datetime:
-        """Return the beginning of a unit (UTC). `units_max` gives the end of the last one."""
+        """Return the time (UTC) at which `unit` starts. Pass `units_max` to get the end of the last unit."""
         return _UNIX + timedelta(milliseconds=self.epoch + unit * self.unit_ms)
 
     def compose(self, unit: int, sequence: int, worker: int) -> int:
         """
-        Return the id of these parts, 0 <= id < 2**63.
+        Combine a time unit, a sequence number and a worker number into an id, with 0 <= id < 2**63.
 
         Raises:
-            UsageError: A part does not fit into its bits.
+            UsageError: One of the values does not fit into its bits.
         """
         for value, count, part in (
             (unit, self.units_max, "unit"),
@@ -179,10 +187,10 @@ class Layout:
 
     def decompose(self, number: int) -> tuple[int, int, int]:
         """
-        Return the unit, the sequence and the worker of an id.
+        Split an id into its time unit, sequence number and worker number.
 
         Raises:
-            UsageError: It cannot be an id of this layout: it is negative or too large.
+            UsageError: `number` is negative, or too large for this layout.
         """
         if isinstance(number, bool) or not isinstance(number, int):
             raise UsageError(f"an id must be an int, not {number!r}")
@@ -198,7 +206,7 @@ class Layout:
         return rest >> self.worker_bits, sequence, rest & (self.workers - 1)
 
     def time_of(self, number: int) -> datetime:
-        """Return the beginning of an id's unit (UTC). Raises UsageError like `decompose`."""
+        """Return the start (UTC) of the time unit in which an id was minted. Raise UsageError if the id is out of range."""
         return self.start_of(self.decompose(number)[0])
 
 
@@ -259,7 +267,7 @@ SONYFLAKE: Final = Layout(
 """39 bits of 10 ms | 8 sequence | 16 machine, since 2014-09-01, until 2188. Source: sony/sonyflake."""
 
 JS53: Final = Layout(time_bits=37, sequence_bits=8, worker_bits=8, unit_ms=10, name="js53")
-"""37 bits of 10 ms | 8 sequence | 8 worker: below 2**53 and thus exact as a JavaScript number, until 2068."""
+"""37 bits of 10 ms | 8 sequence | 8 worker, until 2068. Ids stay below 2**53, so JavaScript represents them exactly."""
 
 LAYOUTS: Final = {layout.name: layout for layout in (DEFAULT, TWITTER, DISCORD, INSTAGRAM, SONYFLAKE, JS53)}
-"""The presets by name."""
+"""The preset layouts, keyed by name."""

@@ -1,10 +1,11 @@
-"""Minting: making ids from granted windows, each id at most once, in any number of threads.
+"""
+The thread-safe minter, which turns granted time windows into unique ids.
 
-**Speed.** Ids come from a *chunk*, an iterator over a range. Taking its next element is one call into C that
-no other thread can interrupt, so no id of a chunk is taken twice, and `mint` needs no lock. Chunks are made
-under a lock, from ticks above all those reserved before. So ids never repeat. And a mint that begins after
-another has ended uses the same chunk or a later one, so its id is larger. The clock only decides when a chunk
-is too old. Interpreters without a global lock take each element under the lock.
+**Speed.** Ids come from a *chunk*, which is an iterator over a range. Advancing the iterator is a single call into C
+that no other thread can interrupt, so `mint` needs no lock and no id is taken twice. Chunks are created under a lock,
+from ticks above all previously reserved ones, so ids never repeat. A call that starts after another has returned uses
+the same chunk or a later one, and therefore gets a larger id. The clock only decides when a chunk is too old. On
+interpreters without a global lock, each id is taken under the minter's lock.
 
 ::
 
@@ -12,10 +13,11 @@ is too old. Interpreters without a global lock take each element under the lock.
                                         |                  |
                           window ended: NeedsWindow   too far ahead of time: NeedsWait
 
-Invariants: the unit of each id lies in an installed window. The ids of one minter rise strictly, across
-windows, workers and clocks that step back. After `revoke()`, and in a forked child, no id is minted.
+Invariants: the unit of each id lies in an installed window. The ids of one minter are strictly increasing, even when
+the window or worker changes or the clock steps back. No id is minted after `revoke()`, or from the parent's window in a
+forked child.
 
-This module neither grants windows nor waits. `NeedsWindow` and `NeedsWait` ask the caller for both.
+This module neither obtains windows nor waits. It raises `NeedsWindow` or `NeedsWait` to ask the caller to do so.
 """
 
 from __future__ import annotations
@@ -34,32 +36,32 @@ from coordlib.ids.layout import Layout
 
 __all__ = ["IdBlock", "Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
 
-# Ids in a chunk. Making one takes a microsecond, which is little for each id. Returning the rest of one, as
-# mint_many() does, takes a list of them, which must be short. Measured: 64 to 1024 are equally fast.
+# The number of ids in a chunk. Creating a chunk takes a microsecond, which is negligible per id. Chunks must stay short
+# because mint_many() builds a list of the unused ids to give them back. Sizes from 64 to 1024 measured equally fast.
 _CHUNK: Final = 256
-# Every clock is after this time. So a chunk with this deadline is checked before its next use.
+# A time before any clock reading. A chunk with this deadline is checked before its next use.
 _LONG_AGO: Final = -(1 << 127)
-# Renew a window after a quarter of it. This leaves time for three more attempts before half of it has passed.
+# Renew a window after a quarter of it has passed, which leaves time for three more attempts before the halfway point.
 _RENEW_AFTER: Final = 4
-# A reported time is late by its way over the network. Ignore differences up to a quarter of `max_ahead_ms`.
+# The cluster's time arrives late because of network latency, so ignore differences up to a quarter of `max_ahead_ms`.
 _TIME_TOLERANCE: Final = 4
 
-# A chunk without ids. All minters share it.
+# An empty chunk, shared by all minters.
 _EMPTY: Final[Iterator[int]] = iter(range(0))
 
 _T = TypeVar("_T")
 _Arguments = TypeVarTuple("_Arguments")
 
 local_clock_ns: Final = system.nanosecond_clock()
-"""Nanoseconds of a clock that never steps back and also runs during suspend. Its origin is arbitrary."""
+"""A monotonic clock in nanoseconds that keeps running while the machine is suspended. Its origin is arbitrary."""
 
 
 class NeedsWindow(Exception):
     """
-    No id can be minted before `install()` or `extend()`. Nothing was minted.
+    Raised when the minter needs `install()` or `extend()` to be called before it can mint. Nothing was minted.
 
-    `reason` is "none" before the first window, "ended" after the window's time, or "used" if its ids are used
-    up earlier.
+    `reason` is "none" if there is no window yet, "ended" if the window has expired, and "used" if its ids ran out
+    early.
     """
 
     def __init__(self, reason: Literal["none", "ended", "used"]) -> None:
@@ -68,7 +70,7 @@ class NeedsWindow(Exception):
 
 
 class NeedsWait(Exception):
-    """The next id would be too far ahead of time. Try again after about `seconds`. Nothing was minted."""
+    """Raised when the next id would be too far ahead of the clock. Nothing was minted; retry after about `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__(seconds)
@@ -78,11 +80,15 @@ class NeedsWait(Exception):
 @dataclass(frozen=True, slots=True)
 class MinterInfo:
     """
-    The state and the counters of a minter.
+    A snapshot of a minter's state and counters.
 
-    `worker` and the window, `from_unit` to `until_unit` (excluded), are those of the last `install()`; `worker` is
-    None before the first. `now_unit` is the current id time, even outside the window. `borrowed` counts units that
-    were used early, `regressions` the times that the clock had stepped back, and `waits` the mints that had to wait.
+    Attributes:
+        worker: The worker number of the last `install()`, or None if there has been none.
+        from_unit, until_unit: The start (inclusive) and the end (exclusive) of the window.
+        now_unit: The current id time, which may lie outside the window.
+        borrowed: The number of time units that were used early.
+        regressions: The number of times that the clock stepped back.
+        waits: The number of times that minting had to wait for the clock.
     """
 
     worker: int | None
@@ -96,9 +102,10 @@ class MinterInfo:
 
 class IdBlock(Sequence[int]):
     """
-    Consecutive ids of a layout whose worker is not lowest. Takes as little memory as a `range`.
+    A compact sequence of consecutive ids, used instead of a `range` when the worker is not in the layout's lowest bits.
 
-    Immutable and hashable. Slices are blocks. Two blocks are equal if they hold the same ids in the same order.
+    Blocks are immutable and hashable, and slicing a block returns a block. Two blocks are equal if they contain the
+    same ids in the same order.
     """
 
     __slots__ = ("_base", "_mask", "_shift", "_ticks")
@@ -152,7 +159,7 @@ class IdBlock(Sequence[int]):
 
 
 def _interpreter_needs_lock() -> bool:
-    """Whether threads can run at the same time here, so that a shared iterator needs a lock."""
+    """Return True if this interpreter runs threads in parallel, so that a shared iterator needs a lock."""
     return sys.implementation.name != "cpython" or not getattr(sys, "_is_gil_enabled", lambda: True)()
 
 
@@ -160,19 +167,19 @@ _Publish = Callable[[Iterator[int], int], None]
 
 
 def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """Return `mint` and `publish` for interpreters where a call into C is atomic for threads."""
+    """Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic."""
     fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO
 
     def mint() -> int:
         if fast_clock_ns() < deadline_ns:
-            for number in chunk:  # take the next one, if any. This is the fastest way
+            for number in chunk:  # the fastest way to take the next element, if there is one
                 return number
         while True:
             refill()
-            # Do not check the time again, or a slow thread might never get an id. Other threads may have emptied the
-            # chunk.
+            # Do not check the time again, or a slow thread might never get an id. We loop because other threads may
+            # have emptied the chunk.
             for number in chunk:
                 return number
 
@@ -185,7 +192,7 @@ def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
 
 
 def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """Return `mint` and `publish` for interpreters where threads run at the same time."""
+    """Return `mint` and `publish` functions that use the minter's lock, for interpreters that run threads in parallel."""
     fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO
@@ -211,40 +218,42 @@ def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
 
 class Minter:
     """
-    Mints the ids of one process, from the windows that it is given. Any thread may call any method at any time.
+    A thread-safe source of ids for one process, which mints from the time windows that it is given.
 
-    Id time starts with the granted time and advances with the clock. The ids of one minter rise strictly: if
-    one call ends before another begins, its ids are smaller.
+    Id time starts at the granted time and advances with the clock. The ids of one minter are strictly increasing: if
+    one call returns before another starts, its ids are smaller.
 
     Args:
-        layout: The structure of the ids.
-        clock_ns: Nanoseconds of a steady clock with any origin. If it steps back, ids continue from the last one until they are
-            `max_ahead_ms` ahead.
-        fast_clock_ns: A cheaper clock, read for every id to detect the end of a unit; `clock_ns` is read once
-            for each chunk. None: `clock_ns` itself; for the default clock, the cheapest one.
-        max_ahead_ms: How far ids may be ahead of time, if a program asks for more than the layout has. With
-            the layout's `on_overflow="wait"` they are never ahead.
-        on_exhausted: Called without locks, with a NeedsWindow or NeedsWait, instead of raising it. When it
-            returns, the mint is repeated; if it raises, the mint raises the same.
-        on_renewal_due: Called without locks, once for each window and extension, by the first mint after a
-            quarter of it. Must not block. If it raises, the mint raises the same and mints nothing.
-        on_forked: Called in a forked child, which can mint again after `install()`. None: a forked child never can.
-        lock_every_call: Whether to take each id under the lock. None: only if the interpreter needs it.
+        layout: The bit layout of the ids.
+        clock_ns: A monotonic clock in nanoseconds, with any origin. If it does step back, ids continue from the last
+            one until they are `max_ahead_ms` ahead.
+        fast_clock_ns: A cheaper clock that is read for every id to detect the end of a unit, whereas `clock_ns` is read
+            once per chunk. Defaults to `clock_ns`, or to `time.monotonic_ns` when the default clock is used.
+        max_ahead_ms: How far ids may run ahead of the clock when they are requested faster than the layout allows. They
+            never run ahead if the layout has `on_overflow="wait"`.
+        on_exhausted: Called with a NeedsWindow or NeedsWait instead of raising it, with no lock held. If the callback
+            returns, minting is retried. If it raises, the exception propagates.
+        on_renewal_due: Called once per window or extension, by the first mint after a quarter of it has passed, with no
+            lock held. It must not block. If it raises, the exception propagates and nothing is minted.
+        on_forked: Called in a forked child, which can then mint again after `install()`. If this is None, a forked
+            child can never mint.
+        lock_every_call: Whether to take every id under the lock. By default, this is only done if the interpreter needs
+            it.
 
     Raises:
-        UsageError: `max_ahead_ms` is less than a unit of the layout.
+        UsageError: `max_ahead_ms` is less than one time unit of the layout.
     """
 
     mint: Callable[[], int]
     """
-    Return a new id, 0 <= id < 2**63. It is larger than every id whose mint ended before this one began.
+    Return a new id, with 0 <= id < 2**63. It is larger than every id that was returned before this call started.
 
     Raises:
-        NeedsWindow, NeedsWait: Nothing was minted; see `on_exhausted`.
+        NeedsWindow, NeedsWait: Nothing was minted. See `on_exhausted`.
         IdOverflow: The layout has no ids left.
-        ClusterClosed: After `revoke()`.
-        ForkedError: In a forked child, without `on_forked`.
-        UsageError: A signal handler or a finalizer interrupted this minter and called it.
+        ClusterClosed: `revoke()` has been called.
+        ForkedError: This is a forked child, and `on_forked` was not given.
+        UsageError: The call came from a signal handler or finaliser that interrupted another call on this minter.
     """
 
     def __init__(
@@ -265,7 +274,7 @@ class Minter:
             )
         self.layout = layout
         self._clock_ns = clock_ns
-        # It may stand still while the machine is suspended. This matters at most until the end of the chunk.
+        # The fast clock may stop while the machine is suspended, but that only affects the rest of the current chunk.
         self._fast_clock_ns = fast_clock_ns or (time.monotonic_ns if clock_ns is local_clock_ns else clock_ns)
         self._on_exhausted = on_exhausted
         self._on_renewal_due = on_renewal_due
@@ -276,21 +285,21 @@ class Minter:
         self._ahead_max = max_ahead_ms // layout.unit_ms if self._borrows else 0
         self._block_max = max(1, self._ahead_max) << self._bits
 
-        # Reentrant, to tell an interrupting call of the same thread from a call of another one: see _run_locked.
+        # Reentrant, so that _run_locked can detect a signal handler that interrupts a call in the same thread.
         self._lock = threading.RLock()
         self._is_running = False
         self._renewal_due = False
         self._stop_error: Callable[[], Exception] | None = None
-        self._is_stopped = False  # for ever, not only until the next window
+        self._is_stopped = False  # unlike _stop_error, this is not cleared by the next window
 
         self._worker: int | None = None
         self._from_unit = self._until_unit = 0
-        # Id time: the unit _base_unit began when the clock showed _base_ns.
+        # Id time is defined by this pair: unit _base_unit began when the clock read _base_ns.
         self._base_unit = self._base_ns = 0
         self._latest_ns = self._latest_fast_ns = _LONG_AGO
         self._renew_at_unit: int | None = None
-        # Invariant: no tick from _next_tick on was ever reserved. The rest of _chunk ends at _next_tick and
-        # belongs to _chunk_unit. All other ticks below _next_tick are used, or will never be.
+        # Invariant: no tick at or above _next_tick was ever reserved. The rest of _chunk ends at _next_tick and belongs
+        # to _chunk_unit. All other ticks below _next_tick have either been used or never will be.
         self._next_tick = 0
         self._chunk = _EMPTY
         self._chunk_unit = 0
@@ -304,13 +313,13 @@ class Minter:
 
     def install(self, worker: int, from_unit: int, until_unit: int, now_unit: int) -> None:
         """
-        Mint from a new window, the units [from_unit, until_unit) of `worker`. The rest of the last window is dropped.
+        Switch to a new window, the units [from_unit, until_unit) of `worker`, and discard the rest of the previous one.
 
-        The window must be granted to this process, and never to another one. Id time becomes `now_unit`, or
-        `from_unit` if that is later. After `revoke()`, and in a forked child without `on_forked`, this does nothing.
+        The window must have been granted exclusively to this process. Id time is set to `now_unit`, or to `from_unit`
+        if that is later. This does nothing after `revoke()`, or in a forked child without `on_forked`.
 
         Raises:
-            UsageError: The layout does not have this worker or these units.
+            UsageError: The worker number or the units are outside the range of the layout.
         """
         layout = self.layout
         if not 0 <= worker < layout.workers or not 0 <= from_unit < min(until_unit, layout.units_max):
@@ -325,7 +334,7 @@ class Minter:
         self._stop_error = None
         self._return_chunk()
         if worker != self._worker:
-            # Within a unit, a smaller worker number can give smaller ids. So start with the next unit.
+            # Within a unit, a smaller worker number could produce smaller ids, so skip to the next unit.
             self._next_tick = self._used_units() << self._bits
         self._next_tick = max(self._next_tick, from_unit << self._bits)
         self._worker = worker
@@ -334,13 +343,13 @@ class Minter:
 
     def extend(self, until_unit: int, now_unit: int) -> None:
         """
-        Extend the window to `until_unit` (never shorten it), and set id time to `now_unit`.
+        Extend the window to `until_unit`, and set id time to `now_unit`. The window is never shortened.
 
-        If id time was behind, it follows at once. If it was ahead, it goes back by at most a quarter of
-        `max_ahead_ms`, so that no mint has to wait. After `revoke()` and in a forked child this does nothing.
+        If id time was behind, it jumps forward immediately. If it was ahead, it moves back by at most a quarter of
+        `max_ahead_ms`, so that minting does not have to wait. This does nothing after `revoke()` or in a forked child.
 
         Raises:
-            UsageError: There is no window.
+            UsageError: No window has been installed.
         """
         self._run_locked(self._extend, until_unit, now_unit)
 
@@ -360,7 +369,10 @@ class Minter:
         self._schedule_renewal(self._unit_at(clock_ns))
 
     def retry_renewal(self, after_ms: int = 0) -> None:
-        """Have `on_renewal_due` called again by the first mint after `after_ms`, because the renewal has failed."""
+        """
+        Arrange for `on_renewal_due` to be called again by the first mint after `after_ms`. Use this when a renewal
+        fails.
+        """
         self._run_locked(self._retry_renewal, after_ms // self.layout.unit_ms)
 
     def _retry_renewal(self, after_units: int) -> None:
@@ -370,26 +382,28 @@ class Minter:
 
     def revoke(self) -> int:
         """
-        Stop until `restart`. Every mint that begins from now on raises ClusterClosed.
+        Stop minting until `restart` is called. All later attempts to mint raise ClusterClosed.
 
-        A signal handler may call this. A repeated call returns the same.
+        This is safe to call from a signal handler, and calling it again returns the same result.
 
-        Returns: The first unit of the window that is not used and never will be, so that the rest can be
-            returned. It is not below `from_unit`. 0 if there was no window.
+        Returns:
+            The first unit of the window that will never be used, so that the rest of the window can be given back. This
+            is at least `from_unit`, or 0 if there was no window.
         """
-        # Not through _run_locked: a mint that this call interrupts checks _stop_error before it returns an id.
+        # Bypass _run_locked. If this call interrupts a mint, that mint checks _stop_error before it returns an id.
         with self._lock:
             if not self._is_stopped:
                 self._is_stopped = True
                 self._stop(
                     lambda: ClusterClosed(
-                        "this generator of ids was closed with its cluster: start that again"
+                        "this id generator was closed together with its cluster: start the cluster again "
+                        "to use it"
                     )
                 )
             return self._used_units()
 
     def restart(self) -> None:
-        """After `revoke`: mint again, as soon as a new window is installed."""
+        """Undo `revoke`, so that minting resumes as soon as a new window is installed."""
         with self._lock:
             self._stop(lambda: NeedsWindow("none"))
             self._is_stopped = False
@@ -397,9 +411,10 @@ class Minter:
 
     def after_fork_in_child(self) -> None:
         """
-        Stop in a forked child, permanently or until it has a window of its own. Every fork calls this.
+        Stop minting in a forked child, because the parent continues to use the current window.
 
-        The parent continues with the present window.
+        This is called automatically after every fork. If `on_forked` was given, minting resumes once the child has its
+        own window.
         """
         # A thread of the parent may have held the old lock.
         self._lock = threading.RLock()
@@ -412,9 +427,10 @@ class Minter:
         self._is_stopped = True
         self._stop(
             lambda: ForkedError(
-                "this generator of ids belongs to the parent process, which continues to mint with the same worker number. "
-                "Create a new one in this process: coordlib.ids.standalone(worker=...) needs a worker number that no other "
-                "process uses, and the generators of a cluster get one by themselves"
+                "this generator of ids belongs to the parent process, which continues to mint with the "
+                "same worker number. Create a new one in this process: "
+                "coordlib.ids.standalone(worker=...) needs a worker number that no other process uses, "
+                "whereas the generators of a cluster get one automatically"
             )
         )
 
@@ -423,7 +439,7 @@ class Minter:
         self._return_chunk()
 
     def info(self) -> MinterInfo:
-        """Return the window and the counters, all of the same moment."""
+        """Return a consistent snapshot of the window and the counters."""
         with self._lock:
             return MinterInfo(
                 self._worker,
@@ -439,18 +455,22 @@ class Minter:
 
     @property
     def block_max(self) -> int:
-        """Most ids of one `mint_many()`: those of `max_ahead_ms`, or of one unit if the layout waits."""
+        """
+        The largest count that `mint_many()` accepts: the ids in `max_ahead_ms`, or in one unit if the layout never
+        borrows.
+        """
         return self._block_max
 
     def mint_many(self, count: int) -> Sequence[int]:
         """
-        Return `count` new consecutive ids, in order: a `range` if the layout's worker is lowest, else an `IdBlock`.
+        Return `count` new consecutive ids, as a `range` if the worker is in the lowest bits and as an `IdBlock`
+        otherwise.
 
-        It mints all of them or none. They are larger than every id whose mint ended before this call began.
-        The call takes little more time than `mint`.
+        Either all of the ids are minted or none are. They are larger than every id that was returned before this call
+        started. The call takes little longer than `mint`.
 
         Raises:
-            UsageError: `count` is negative or above `block_max`; and as for `mint`.
+            UsageError: `count` is negative or greater than `block_max`, or as for `mint`.
             NeedsWindow, NeedsWait, IdOverflow, ClusterClosed, ForkedError: As for `mint`.
         """
         if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= self._block_max:
@@ -465,7 +485,7 @@ class Minter:
             self._handle_need(outcome)
 
     def _refill(self) -> None:
-        """Publish a new chunk, or let `on_exhausted` help. Raises if neither is possible."""
+        """Publish a new chunk of ids. If none is available, call `on_exhausted` or raise the reason."""
         outcome = self._run_locked(self._next_chunk)
         if outcome is not None:
             self._handle_need(outcome)
@@ -476,9 +496,10 @@ class Minter:
         self._on_exhausted(need)
 
     def _run_locked(self, step: Callable[[Unpack[_Arguments]], _T], *arguments: *_Arguments) -> _T:
-        fork.process()  # notices a fork without hooks; once for each chunk, because `mint` has no time for it
+        # Detects forks that bypass the hooks; `mint` cannot afford this, so we check per chunk.
+        fork.process()
         with self._lock:
-            # With a lock that is not reentrant, this call and the interrupted one would wait for each other.
+            # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
             if self._is_running:
                 raise UsageError(
                     "a signal handler or a finalizer asked for an id while it interrupted another mint: mint ids outside "
@@ -497,13 +518,13 @@ class Minter:
         return outcome
 
     def _next_chunk(self) -> Exception | None:
-        # Read the fast clock first. A pause between the two then ends the chunk too early, never too late.
+        # Read the fast clock first, so that a pause between the two readings expires the chunk early rather than late.
         self._latest_fast_ns = self._fast_clock_ns()
         now = self._now()
         if isinstance(now, Exception):
             return now
         if self._chunk_unit >= now and length_hint(self._chunk):
-            # Another thread has made this chunk, or the time was set.
+            # The chunk is still usable: either another thread has just created it, or id time was adjusted.
             self._publish(self._chunk, self._deadline_ns())
             return None
         self._drop_chunk()
@@ -514,7 +535,7 @@ class Minter:
         if problem is not None:
             return problem
         end = min(first + _CHUNK, (unit + 1) << bits)
-        # Reserve first. After an interruption, these ticks are lost, but never reserved again.
+        # Reserve first, so that an interruption loses these ticks instead of letting them be reserved twice.
         self._reserve(first, end, now)
         assert self._worker is not None
         low = self.layout.compose(unit, first & ((1 << bits) - 1), self._worker)
@@ -532,7 +553,7 @@ class Minter:
         now = self._now()
         if isinstance(now, Exception):
             return now
-        # Few calls, because the time matters even for a block of a thousand ids.
+        # This code avoids function calls, because their cost is noticeable even for a block of a thousand ids.
         if self._chunk is not _EMPTY:
             if self._chunk_unit >= now:
                 self._return_chunk()
@@ -563,7 +584,11 @@ class Minter:
     # -- bookkeeping, always under the lock ------------------------------------------------------------------
 
     def _now(self) -> int | Exception:
-        """Return the current unit, or the reason why nothing can be minted. Also detects clock steps and due renewals."""
+        """
+        Return the current time unit, or an exception that explains why nothing can be minted.
+
+        As a side effect, count backward clock steps and flag a renewal when one is due.
+        """
         if self._stop_error is not None:
             return self._stop_error()
         if self._worker is None:
@@ -579,7 +604,7 @@ class Minter:
         return now
 
     def _check_unit(self, unit: int, now: int) -> Exception | None:
-        """Return the reason why no id of `unit` can be minted now, or None."""
+        """Return an exception that explains why ids of `unit` cannot be minted at time `now`, or None if they can."""
         until = self._until_unit
         if unit >= until:
             if until == self.layout.units_max:
@@ -601,14 +626,20 @@ class Minter:
 
     def _return_chunk(self) -> None:
         """
-        Return the rest of the chunk. `list` is one call into C, or all takes happen under the lock, so nobody
-        takes from it meanwhile.
+        Give the unused ids of the current chunk back, so that they can be reserved again.
+
+        No other thread can take an id while the chunk is drained, because either `list` is one atomic call into C or
+        every id is taken under the lock.
         """
         self._next_tick -= len(list(self._chunk))
         self._drop_chunk()
 
     def _drop_chunk(self) -> None:
-        """Replace the chunk by an empty one. Publish that first: if this is interrupted, the next call drops `_chunk` again."""
+        """
+        Replace the current chunk with an empty one.
+
+        The empty chunk is published first, so that the next call drops `_chunk` again if this one is interrupted.
+        """
         self._publish(_EMPTY, _LONG_AGO)
         self._chunk = _EMPTY
 
@@ -622,7 +653,7 @@ class Minter:
         return self._base_ns + (unit - self._base_unit) * self._unit_ns
 
     def _deadline_ns(self) -> int:
-        """Return the end of the chunk's unit, by the fast clock."""
+        """Return the reading of the fast clock at which the current chunk's time unit ends."""
         return self._latest_fast_ns + self._start_ns(self._chunk_unit + 1) - self._latest_ns
 
     def _set_time(self, base_unit: int, base_ns: int) -> None:

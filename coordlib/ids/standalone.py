@@ -1,4 +1,4 @@
-"""Minting ids without a cluster, and without its guarantee."""
+"""An id generator that works without a cluster, and relies on the operator to assign unique worker numbers."""
 
 from __future__ import annotations
 
@@ -21,38 +21,43 @@ def standalone(
     elapsed: Callable[[], int] = local_clock_ns,
 ) -> StandaloneIds:
     """
-    Return a generator of ids that needs no cluster. Threads may share it.
+    Return a thread-safe id generator that does not need a cluster.
 
-    **Guarantees.** Within this process, ids never repeat and always rise, even if clocks step back later.
-    Between processes, the operator must prevent duplicates:
+    Give each process its own worker number::
 
-    * Every minting process needs its own `worker` number.
-    * When a process takes over a used number, its wall clock must be later than the last id of that worker.
-      That id may be up to a second ahead of the previous process's clock.
-    * A forked process needs another worker number. Its copy of this generator raises ForkedError.
+        order_ids = coordlib.ids.standalone(worker=7)
+        order_id = order_ids.mint()
+
+    **Guarantees.** Within this process, ids are unique and strictly increasing, even if the clock later steps back. The
+    operator is responsible for preventing duplicates between processes:
+
+    * Every process that mints ids needs its own `worker` number.
+    * When a process reuses a worker number, its wall clock must be later than the last id minted with that number. That
+      id may be up to a second ahead of the previous process's clock.
+    * A forked child needs a different worker number. Its copy of this generator raises ForkedError.
 
     Args:
-        worker: 0 to `layout.workers - 1`. The operator gives it to one process at a time.
-        clock: Nanoseconds since 1970. Read once, by this call.
-        elapsed: Nanoseconds of a steady clock with any origin. It advances id time.
+        worker: A number from 0 to `layout.workers - 1` that no other running process uses.
+        clock: The wall clock, in nanoseconds since 1970. It is only read once, during this call.
+        elapsed: A monotonic clock in nanoseconds, with any origin. It is used to advance id time.
 
     Raises:
-        UsageError: The layout does not have this worker, or the clock is before its epoch.
-        IdOverflow: The clock is after the layout's end.
+        UsageError: `worker` is out of range, or the clock is before the layout's epoch.
+        IdOverflow: The clock is past the end of the layout.
     """
     return StandaloneIds(worker, layout, clock, elapsed)
 
 
 class StandaloneIds:
-    """Created by `standalone()`; see there."""
+    """An id generator with a fixed worker number, which needs no cluster. Use `standalone()` to create one."""
 
     mint: Callable[[], int]
     """
-    Return a new id. Blocks while the ids of this process are more than a second ahead of the clock.
+    Return a new id. This blocks while the ids of this process are more than a second ahead of the clock.
 
     Raises:
         IdOverflow: The layout has no ids left.
-        ForkedError: In a forked child.
+        ForkedError: The generator was created in the parent of this forked process.
     """
 
     def __init__(
@@ -89,11 +94,11 @@ class StandaloneIds:
         time.sleep(need.seconds)
 
     def next(self) -> int:
-        """Same as `mint()`."""
+        """Return a new id. This is an alias of `mint()`."""
         return self.mint()
 
     def __iter__(self) -> Iterator[int]:
-        """Yield ids without end."""
+        """Return the generator itself, which is an infinite iterator of new ids."""
         return self
 
     def __next__(self) -> int:
@@ -101,17 +106,18 @@ class StandaloneIds:
 
     def mint_many(self, count: int) -> Sequence[int]:
         """
-        Return `count` new consecutive ids, in order. They are a `range` if the layout's worker is lowest.
-        Blocks like `mint`.
+        Return `count` new consecutive ids in ascending order, blocking if necessary like `mint`.
+
+        The result is a `range` if the layout has the worker in its lowest bits.
 
         Raises:
-            UsageError: `count` is negative, or more than the layout has in a second.
+            UsageError: `count` is negative, or exceeds the number of ids that the layout provides per second.
             IdOverflow, ForkedError: As for `mint`.
         """
         return self._minter.mint_many(count)
 
     def inspect(self, number: int) -> IdInfo:
-        """Return the parts of an id of this layout. Raises UsageError if it cannot be one."""
+        """Split an id into its parts. Raise UsageError if `number` is not a valid id in this generator's layout."""
         return inspect(number, self.layout)
 
     def info(self) -> MinterInfo:

@@ -1,16 +1,17 @@
-"""Ids as text. Each form has a fixed width, so texts sort like the numbers, and each id has exactly one text.
+"""
+Conversion of ids to and from text. Each format has a fixed width, so the strings sort in the same order as the numbers.
 
-=========  ======  =====================================  ==============================================
-form       length  alphabet, in the order of ASCII        for
-=========  ======  =====================================  ==============================================
-base32     13      0-9 A-Z without I, L, O, U (Crockford)  people: can be read aloud; ignores case
-base62     11      0-9 A-Z a-z                            URLs; needs a case-sensitive order
-hex        16      0-9 a-f                                machines
-=========  ======  =====================================  ==============================================
+=========  ======  =======================================  ==============================================
+format     length  alphabet, in ASCII order                 intended for
+=========  ======  =======================================  ==============================================
+base32     13      0-9 A-Z without I, L, O, U (Crockford)   people: can be read aloud; ignores case
+base62     11      0-9 A-Z a-z                              URLs; needs a case-sensitive order
+hex        16      0-9 a-f                                  machines
+=========  ======  =======================================  ==============================================
 
-The parsers accept only the text that the other direction writes. They refuse another case, Crockford's
-aliases i, l and o, a missing zero, and blanks. Otherwise one id would have two texts, and thus two keys in a
-table, a cache or a signature. Normalize typed input first: `text.strip().upper()`.
+The parsers only accept exactly what the formatters produce. They reject the wrong case, Crockford's aliases i, l and o,
+missing leading zeros, and whitespace. Otherwise one id would have several spellings, and therefore several keys in a
+table, a cache or a signature. Normalise base32 input that a user has typed with `text.strip().upper()`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _ID_MAX: Final = (1 << 63) - 1
 
 
 class _Form:
-    """A way to write numbers, with its digits in ascending order."""
+    """A fixed-width text format for ids, defined by its digits in ascending order."""
 
     def __init__(self, name: str, digits: str, width: int) -> None:
         self.name = name
@@ -71,7 +72,7 @@ _HEX: Final = _Form("hex", "0123456789abcdef", 16)
 
 def to_base32(number: int) -> str:
     """
-    Return an id as 13 characters of Crockford's base32, upper case.
+    Format an id as 13 upper-case characters of Crockford's base32.
 
     Raises:
         UsageError: `number` is not an int from 0 to 2**63 - 1.
@@ -83,17 +84,19 @@ def to_base32(number: int) -> str:
 
 def from_base32(text: str) -> int:
     """
-    Return the id that `to_base32` wrote as `text`. Lower case, aliases and hyphens are refused; see the module.
+    Parse an id that was formatted by `to_base32`. Lower-case letters, Crockford's aliases and hyphens are rejected.
 
     Raises:
-        UsageError: `text` is something else; the message names the problem.
+        UsageError: `text` is not in that format. The message describes the problem.
     """
     return _BASE32.read(text)
 
 
 def to_base62(number: int) -> str:
     """
-    Return an id as 11 characters of base62: digits, upper case, lower case. Sorts by bytes, not by a locale.
+    Format an id as 11 base62 characters (0-9, A-Z and a-z).
+
+    The strings sort like the ids when they are compared byte by byte, but not under a locale's collation.
 
     Raises:
         UsageError: `number` is not an int from 0 to 2**63 - 1.
@@ -103,17 +106,17 @@ def to_base62(number: int) -> str:
 
 def from_base62(text: str) -> int:
     """
-    Return the id that `to_base62` wrote as `text`.
+    Parse an id that was formatted by `to_base62`.
 
     Raises:
-        UsageError: `text` is something else; the message names the problem.
+        UsageError: `text` is not in that format. The message describes the problem.
     """
     return _BASE62.read(text)
 
 
 def to_hex(number: int) -> str:
     """
-    Return an id as 16 hexadecimal digits, lower case.
+    Format an id as 16 lower-case hexadecimal digits.
 
     Raises:
         UsageError: `number` is not an int from 0 to 2**63 - 1.
@@ -123,9 +126,9 @@ def to_hex(number: int) -> str:
 
 def from_hex(text: str) -> int:
     """
-    Return the id that `to_hex` wrote as `text`.
+    Parse an id that was formatted by `to_hex`.
 
     Raises:
-        UsageError: `text` is something else; the message names the problem.
+        UsageError: `text` is not in that format. The message describes the problem.
     """
     return _HEX.read(text)

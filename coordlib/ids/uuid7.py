@@ -1,15 +1,16 @@
-"""UUIDs of version 7: 128 bits, unique by random numbers instead of a worker number.
+"""
+Version 7 UUIDs, which are 128 bits long and rely on random numbers rather than a worker number for uniqueness.
 
 ::
 
     0                   48   52           64 66                                             128
     | unix time, ms     | 7  | counter hi | 2 | counter lo (30 bits) | random (32 bits)      |
 
-The counter has 42 bits: 12 of RFC 9562's `rand_a` and 30 of `rand_b`. In each new millisecond it starts at a
-random value whose top bit is zero, so at least 2**41 more UUIDs fit. At its end it carries into the time.
+The counter has 42 bits: 12 from RFC 9562's `rand_a` and 30 from `rand_b`. In each new millisecond it starts at a random
+value whose top bit is zero, which leaves room for at least 2**41 more UUIDs. If it overflows, it carries into the time.
 
-Source: RFC 9562, 5.7 and 6.2, method 1 ("fixed bit-length dedicated counter"), with its advice on seeding and
-rollover. The bits are divided as in CPython 3.14's `uuid.uuid7()`.
+Source: RFC 9562, 5.7 and 6.2, method 1 ("fixed bit-length dedicated counter"), with its advice on seeding and rollover.
+The bits are divided as in CPython 3.14's `uuid.uuid7()`.
 """
 
 from __future__ import annotations
@@ -34,11 +35,12 @@ _UNIX: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 class Source:
     """
-    A source of rising UUIDs. Any thread may call it.
+    A thread-safe callable that returns strictly increasing version 7 UUIDs.
 
     Args:
-        clock_ns: Nanoseconds since 1970. While it stands still or steps back, the counter advances.
-        random: Returns the given number of random bytes. They must be fit for secrets and differ after a fork.
+        clock_ns: The wall clock, in nanoseconds since 1970. If it stalls or steps back, the counter advances instead.
+        random: A function that returns the given number of random bytes. They must be cryptographically secure, and
+            must differ between parent and child after a fork.
     """
 
     def __init__(
@@ -46,11 +48,11 @@ class Source:
     ) -> None:
         self._clock_ns = clock_ns
         self._random = random
-        # Reentrant, to tell an interrupting call of the same thread from a call of another one.
+        # Reentrant, so that we can detect a signal handler that interrupts a call in the same thread.
         self._lock = threading.RLock()
         self._is_running = False
         self._needs_seed = False
-        # Time and counter of the last UUID as one number, so that adding 1 carries.
+        # The time and counter of the last UUID as one number, so that a counter overflow carries into the time.
         self._last = -1
         fork.register(self, is_kept=False)
 
@@ -91,7 +93,7 @@ class Source:
         return uuid.UUID(int=(high >> 12) << 80 | 7 << 76 | (high & 0xFFF) << 64 | 2 << 62 | low << 32 | tail)
 
     def after_fork_in_child(self) -> None:
-        """Continue with another counter than the parent."""
+        """Reseed the counter in a forked child, so that it does not continue the parent's sequence."""
         self._lock = threading.RLock()
         self._is_running = False
         self._needs_seed = True
@@ -103,24 +105,25 @@ _source = Source()
 
 def uuid7() -> uuid.UUID:
     """
-    Return a new UUID of version 7 (RFC 9562). Its first 48 bits are the milliseconds since 1970.
+    Return a new version 7 UUID (RFC 9562), whose first 48 bits are the milliseconds since 1970.
 
-    UUIDs rise strictly within this process, across threads, even if the clock stands still or steps back.
-    Between processes they are unique by chance: 73 random bits at each new millisecond, 32 within one. A
-    forked child starts with a new counter.
+    Within this process, the UUIDs are strictly increasing across all threads, even if the clock stalls or steps back.
+    Uniqueness between processes relies on randomness: the first UUID of each millisecond has 73 random bits, and later
+    ones have 32 new random bits each. A forked child starts with a new counter.
 
     Raises:
-        UsageError: A signal handler or a finalizer interrupted this function and called it.
+        UsageError: The call came from a signal handler or finaliser that interrupted another call of this function.
     """
     return _source()
 
 
 def uuid7_time(value: uuid.UUID) -> datetime:
     """
-    Return the time of a UUID (UTC, whole milliseconds), by the clock of the process that made it.
+    Return the time (UTC, in whole milliseconds) at which a version 7 UUID was generated, according to its creator's
+    clock.
 
     Raises:
-        UsageError: It is not a UUID of version 7, or its time is after the year 9999.
+        UsageError: `value` is not a version 7 UUID, or its time is after the year 9999.
     """
     if not isinstance(value, uuid.UUID) or value.variant != uuid.RFC_4122 or value.version != 7:
         raise UsageError(f"not a UUID of version 7: {value!r}")

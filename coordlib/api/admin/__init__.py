@@ -1,3 +1,4 @@
 """
-Operating a cluster from Python: changes of `members`, and in `operating` backups and transfers of the leadership.
+Cluster administration from Python: membership changes in `members`, and backups and leadership transfers in
+`operating`.
 """

@@ -1,4 +1,4 @@
-"""The members of a running cluster: list, add, remove, replace and promote them. A change goes to every shard."""
+"""Listing, adding, removing, replacing and promoting the members of a running cluster. Changes apply to every shard."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ _UNDER_WAY: Final = (REPLACED, LEAVING, "joining", INCOMPLETE)
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
     """
-    One member of the cluster.
+    Information about one member of the cluster.
 
     Attributes:
-        endpoint: Where the leader looks for it.
-        state: "voter" or "learner"; during a change "joining", "leaving" or "replaced". "incomplete": a change has
-            reached only some shards.
-        is_up: Whether it answers the leader, in every shard.
-        since: The revision at which it was added or last replaced. 0: it is a founding member.
+        endpoint: The address at which the leader contacts the member.
+        state: Normally "voter" or "learner". During a change it is "joining", "leaving" or "replaced", or "incomplete"
+            if the change has only reached some of the shards.
+        is_up: True if the member is responding to the leader of every shard.
+        since: The revision at which the member was added or last replaced, or 0 for a founding member.
 
     .. versionadded:: 0.1
     """
@@ -53,7 +53,7 @@ class MemberInfo:
 
 
 class _MembersBase:
-    """What `Members` and `AsyncMembers` share."""
+    """The operations shared by `Members` and `AsyncMembers`."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -75,7 +75,9 @@ class _MembersBase:
     ) -> OpGen[None]:
         add = {} if add is None else add
         if not isinstance(add, Mapping) or isinstance(remove, str) or not isinstance(remove, Collection):
-            raise UsageError("add is a mapping of names to endpoints, and remove is a list of names")
+            raise UsageError(
+                "add must be a mapping of names to endpoints, and remove must be a list of names"
+            )
         names = [check_name(name, "a member's name") for name in (*add, *remove)]
         if len(set(names)) < len(names):
             raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
@@ -89,7 +91,8 @@ class _MembersBase:
         bodies = []
         for index, shard in enumerate(shards):
             added = [(name, endpoint_of(endpoint, index), not learner) for name, endpoint in add.items()]
-            gone = {m.name for m in members} - {m.name for m in shard}  # by an interrupted change
+            # Already removed by an interrupted change.
+            gone = {m.name for m in members} - {m.name for m in shard}
             bodies.append(
                 machine.MemberRegistry.request.encode(added, [n for n in remove if n not in gone], (), ())
             )
@@ -132,7 +135,7 @@ class _MembersBase:
         yield from self._await_gen(None, _UNDER_WAY, deadline_of(self._node, timeout))
 
     def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
-        """Send each shard its command."""
+        """Send `bodies[i]` to shard i, one shard at a time. Raise CommitTimeout if the change only reaches some of them."""
         for index, body in enumerate(bodies):
             try:
                 yield from ask_gen(self._node, RequestKind.COMMAND, body, to=index)
@@ -146,7 +149,10 @@ class _MembersBase:
     def _await_gen(
         self, names: Collection[str] | None, states: Collection[str], deadline_ms: int
     ) -> OpGen[list[MemberInfo]]:
-        """Wait while one of these members is in one of these states. None: any member. Returns all members."""
+        """
+        Poll until no member in `names` (or no member at all, if it is None) is in one of `states`, and return all
+        members.
+        """
         while True:
             try:
                 members = yield from self._list_gen()
@@ -157,7 +163,9 @@ class _MembersBase:
                     return members
                 why = "; ".join(filter(None, map(_describe, members)))
             if self._node.clock() >= deadline_ms:
-                raise CommitTimeout(f"the change of members is not complete, and goes on by itself: {why}")
+                raise CommitTimeout(
+                    f"the change of members is not complete, and continues in the background: {why}"
+                )
             yield Pause(LOOK_SECONDS)
 
 
@@ -170,7 +178,7 @@ def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
 
 
 def _merged(shards: Sequence[Sequence[MemberInfo]]) -> list[MemberInfo]:
-    """One list from those of all shards. A change is under way until every shard has completed it."""
+    """Merge the member lists of all shards. A change counts as in progress until every shard has completed it."""
     members = []
     for name in sorted({member.name for shard in shards for member in shard}):
         records = [member for shard in shards for member in shard if member.name == name]
@@ -193,7 +201,7 @@ def _describe(member: MemberInfo) -> str:
 
 
 def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
-    """A wait also ends if somebody takes the change back. That is no success."""
+    """Raise ConditionFailed if the change that we waited for was reverted by another caller instead of being completed."""
     names = {member.name for member in members}
     if undone := sorted((set(added) - names) | (set(removed) & names)):
         raise ConditionFailed(
@@ -202,7 +210,11 @@ def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], remove
 
 
 def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], shards: int) -> None:
-    """The log does not know the endpoints of founding members, but the leader does."""
+    """
+    Raise ConditionFailed if an endpoint in `wanted` would collide with that of another member.
+
+    The state machine cannot check this, because the endpoints of founding members are not in the log.
+    """
     owners = {
         endpoint_of(m.endpoint, index): m.name for m in members if m.endpoint for index in range(shards)
     }
@@ -216,7 +228,10 @@ def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], s
 
 
 def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], added_count: int) -> None:
-    """Refuse a change that the leader would not begin: most likely it names the wrong member."""
+    """
+    Reject a change that would leave the cluster without a quorum, because the caller has probably named the wrong
+    member.
+    """
     voters = [member for member in members if member.state == VOTER]
     staying = [member for member in voters if member.name not in leaving]
     silent = [member.name for member in staying if not member.is_up]
@@ -229,38 +244,50 @@ def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], add
 
 class Members(_MembersBase):
     """
-    The members of the cluster. Members and clients may change them, while the cluster works on.
+    The interface for listing and changing the members of a running cluster.
 
-    A change is in the log before it begins. The cluster completes it by itself, even if the caller or the leader dies.
-    `timeout` is how long a method waits for that, in seconds. With 0 it returns as soon as the change is in the log.
+    It is available as `cluster.members`, on both members and clients::
 
-    Every method may raise NoQuorum and Overloaded: nothing happened. After CommitTimeout and LeadershipLost the change may
-    be under way: `list` shows it. A method that waits for an addition or a removal raises ConditionFailed if another
-    caller takes that back.
+        cluster.members.add("d", "10.0.0.4:7400")
+        for member in cluster.members.list():
+            print(member.name, member.state, member.is_up)
 
-    With shards, the caller puts the change into one log after the other. If it is interrupted, repeat the call.
+    The cluster stays available during a change. Each change is recorded in the log before it starts, so the cluster
+    completes it even if the caller or the leader dies. `timeout` is the number of seconds that a method waits for
+    completion. With a timeout of 0, it returns as soon as the change is in the log.
+
+    Every method may raise NoQuorum or Overloaded, in which case nothing happened. After CommitTimeout or
+    LeadershipLost, the change may be in progress, which you can check with `list`. A method that waits for an addition
+    or a removal raises ConditionFailed if another caller reverts it.
+
+    In a sharded cluster, the change is submitted to one shard after another. If the call is interrupted, repeat it.
 
     .. versionadded:: 0.1
     """
 
     def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:
         """
-        Add a member. Start it on an empty directory, before or after this call. It votes when it has caught up.
+        Add a member, which becomes a voter once it has caught up.
+
+        Start the new member with an empty data directory, either before or after this call.
 
         Args:
-            learner: It gets all data, but no vote before `promote`.
+            learner: If True, the member receives all data but does not vote until `promote` is called.
 
         Raises:
-            ConditionFailed: Another member has this name or endpoint; nothing was changed.
+            ConditionFailed: Another member already has this name or endpoint. Nothing was changed.
         """
         self._node.run(self._change_gen({name: endpoint}, (), learner, timeout))
 
     def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
-        Remove a member, running or not. It may be the leader, or this very node. Its node stops with MemberRemoved.
+        Remove a member, whether or not it is running.
+
+        You can remove any member, including the leader and the calling node. The removed node stops with MemberRemoved.
 
         Raises:
-            ConditionFailed: It is no member, or the others would have no quorum; nothing was changed.
+            ConditionFailed: There is no such member, or the remaining members would have no quorum. Nothing was
+                changed.
         """
         self._node.run(self._change_gen(None, [name], False, timeout))
 
@@ -272,49 +299,55 @@ class Members(_MembersBase):
         learner: bool = False,
         timeout: float | None = 60.0,
     ) -> None:
-        """Add and remove any members in one step. No voter leaves before all new ones have caught up. See `add`, `remove`."""
+        """
+        Add and remove several members in a single step. See `add` and `remove`.
+
+        No voter is removed until all new members have caught up.
+        """
         self._node.run(self._change_gen(add, remove, learner, timeout))
 
     def replace(self, name: str, *, endpoint: str | None = None, timeout: float | None = 60.0) -> None:
         """
-        Give up a member's disk for good, and keep its name for a new one.
+        Permanently retire a member's disk, so that the member can rejoin under the same name with a new one.
 
-        When this returns, start the member on an empty directory. It gets its vote back when it has caught up.
+        After this returns, start the member with an empty data directory. It becomes a voter again once it has caught
+        up.
 
         Args:
-            endpoint: Of the new machine; None: the same as before.
+            endpoint: The address of the new machine, or None to keep the current address.
 
         Raises:
-            ConditionFailed: It is no member, or the others would have no quorum; nothing was changed.
+            ConditionFailed: There is no such member, or the remaining members would have no quorum. Nothing was
+                changed.
         """
         self._node.run(self._replace_gen(name, endpoint, timeout))
 
     def promote(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
-        Let a learner vote when it has caught up. This also takes back a removal that still waits.
+        Make a learner a voter as soon as it has caught up. This also cancels a pending removal of the member.
 
         Raises:
-            ConditionFailed: It is no member.
+            ConditionFailed: There is no such member.
         """
         self._node.run(self._promote_gen(name, timeout))
 
     def wait(self, *, timeout: float | None = 60.0) -> None:
         """
-        Wait until all changes are complete.
+        Wait until all membership changes are complete.
 
         Raises:
-            CommitTimeout: The message says for which members they wait.
+            CommitTimeout: The timeout expired. The message names the members that are holding up the changes.
         """
         self._node.run(self._wait_gen(timeout))
 
     def list(self) -> list[MemberInfo]:
-        """All members, sorted by name."""
+        """Return all members of the cluster, sorted by name."""
         return self._node.run(self._list_gen())
 
 
 class AsyncMembers(_MembersBase):
     """
-    `Members` for tasks. A cancelled change may still happen, as after a CommitTimeout.
+    The asyncio version of `Members`. A change that is cancelled may still take effect, as after a CommitTimeout.
 
     .. versionadded:: 0.1
     """
@@ -322,11 +355,11 @@ class AsyncMembers(_MembersBase):
     async def add(
         self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0
     ) -> None:
-        """See `Members.add`."""
+        """Add a member, which becomes a voter once it has caught up. See `Members.add`."""
         await self._node.arun(self._change_gen({name: endpoint}, (), learner, timeout))
 
     async def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
-        """See `Members.remove`."""
+        """Remove a member, whether or not it is running. See `Members.remove`."""
         await self._node.arun(self._change_gen(None, [name], False, timeout))
 
     async def change(
@@ -337,21 +370,21 @@ class AsyncMembers(_MembersBase):
         learner: bool = False,
         timeout: float | None = 60.0,
     ) -> None:
-        """See `Members.change`."""
+        """Add and remove several members in a single step. See `Members.change`."""
         await self._node.arun(self._change_gen(add, remove, learner, timeout))
 
     async def replace(self, name: str, *, endpoint: str | None = None, timeout: float | None = 60.0) -> None:
-        """See `Members.replace`."""
+        """Retire a member's disk, so that the member can rejoin with a new one. See `Members.replace`."""
         await self._node.arun(self._replace_gen(name, endpoint, timeout))
 
     async def promote(self, name: str, *, timeout: float | None = 60.0) -> None:
-        """See `Members.promote`."""
+        """Make a learner a voter as soon as it has caught up. See `Members.promote`."""
         await self._node.arun(self._promote_gen(name, timeout))
 
     async def wait(self, *, timeout: float | None = 60.0) -> None:
-        """See `Members.wait`."""
+        """Wait until all membership changes are complete. See `Members.wait`."""
         await self._node.arun(self._wait_gen(timeout))
 
     async def list(self) -> list[MemberInfo]:
-        """See `Members.list`."""
+        """Return all members of the cluster, sorted by name."""
         return await self._node.arun(self._list_gen())

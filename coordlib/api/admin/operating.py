@@ -1,4 +1,4 @@
-"""Operations on the cluster itself: transfer its leadership, limit its history, and take a backup."""
+"""Administrative operations: transferring the leadership, limiting the history, and taking a backup."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ LOOK_SECONDS: Final = 0.02
 
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
-    """See `Cluster.transfer_leadership`."""
+    """Transfer the leadership to another member, and return the new leader's name. See `Cluster.transfer_leadership`."""
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
     look = cbor.encode_interruptibly((0, ""))
     term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, look)
-    # With the term, so that a request that is sent again does not depose the next leader.
+    # Include the term, so that a retransmitted request cannot depose the next leader.
     _, leader, is_under_way = yield from ask_gen(
         node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target))
     )
@@ -41,19 +41,20 @@ def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     if leader == target or (not target and leader != before):
         return str(leader)
     raise CommitTimeout(
-        f"the successor has not taken over in time, and {leader!r} leads now. Look at `coordlib status`, then try again"
+        f"the successor has not taken over in time, and {leader!r} leads now. Check `coordlib status`, "
+        "then try again"
     )
 
 
 def limit_history_gen(node: Node, size_bytes: int) -> OpGen[None]:
-    """See `Cluster.limit_history`."""
+    """Set the maximum size of the change history in every shard. See `Cluster.limit_history`."""
     if type(size_bytes) is not int or size_bytes not in HISTORY_SIZES:
         raise UsageError(f"size_bytes must be a number of bytes between 4 MiB and 1 GiB; got {size_bytes!r}")
     yield from ask_each_gen(node, RequestKind.COMMAND, Maps.limit_history.encode(size_bytes))
 
 
 def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
-    """See `Cluster.backup`."""
+    """Write a backup of the cluster to `path`, retrying if the leader abandons it. See `Cluster.backup`."""
     for _ in range(ATTEMPTS - 1):
         with suppress(ConditionFailed):
             return (yield from _file_gen(node, os.fspath(path)))
@@ -77,7 +78,12 @@ def stream_gen(node: Node, stream: BackupStream) -> OpGen[Revision]:
 
 
 def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> OpGen[Revision]:
-    """Fetch all pieces of one backup, and return its revision. Raises ConditionFailed if the leader gives it up."""
+    """
+    Fetch a backup of one shard, pass each piece to `write`, and return the backup's revision.
+
+    Raises:
+        ConditionFailed: The leader abandoned the backup.
+    """
 
     def piece_gen(number: int, name: str) -> OpGen[list[Any]]:
         return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)), to=shard)

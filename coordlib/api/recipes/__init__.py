@@ -1,5 +1,5 @@
 """
-Groups, elections, barriers, latches, leases and the runs of schedulers. They are made of locks and of keys in maps.
+Recipes built on locks and map keys: groups, elections, barriers, latches, leases and scheduled runs.
 
-Begin with `prefixes`: the keys under one prefix, ephemeral keys, and a watch cache.
+Start with `prefixes`, which provides their building blocks: key prefixes, ephemeral keys and a watch cache.
 """

@@ -1,11 +1,11 @@
 """
-Barriers and latches: wait for other processes.
+Barriers and latches, which let processes wait for each other.
 
-A party of a barrier writes an `EphemeralKey`, and watches the barrier's keys. The last party runs the action. Then one
-conditional batch removes all parties of the round and writes the mark "passed". A timeout writes the mark "broken", on the
-condition that its party is still there.
+Each party of a barrier writes an `EphemeralKey` and watches the barrier's keys. The last party to arrive runs the
+action, and then sends one conditional batch that removes all parties of the round and writes the marker "passed". A
+party that times out writes the marker "broken", on the condition that its own key still exists.
 
-Invariant: a round has exactly `parties` parties. If one of them passes, none of them is told that the barrier broke.
+Invariant: a round has exactly `parties` parties. If one of them passes, none of them gets a BrokenBarrierError.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncBarrier", "AsyncLatch", "Barrier", "Latch"]
 
-PARTIES_MAX: Final = 1000  # each party hears of all others
-COUNT_MAX: Final = 100_000  # each waiter has a copy of all parts
-WRITES_MAX: Final = 4096  # in one batch: `Limits.tx_writes_max`
+PARTIES_MAX: Final = 1000  # each party receives an event for every other party
+COUNT_MAX: Final = 100_000  # each waiter keeps a copy of all parts
+WRITES_MAX: Final = 4096  # per batch; see `Limits.tx_writes_max`
 _BROKEN: Final = "broken"
 _PASSED: Final = "passed"
 _MARK: Final = encode_value(None)
@@ -51,12 +51,12 @@ _MARK: Final = encode_value(None)
 
 def _checked(number: int, what: str, low: int, high: int) -> int:
     if type(number) is not int or not low <= number <= high:
-        raise UsageError(f"{what} is a number from {low} to {high}; got {number!r}")
+        raise UsageError(f"{what} must be a number from {low} to {high}; got {number!r}")
     return number
 
 
 def _parties_of(items: Iterable[str]) -> list[str]:
-    """The waiting parties, in the order of their arrival."""
+    """Return the names of the waiting parties in order of arrival, skipping the marker keys."""
     return [item for item in items if item not in (_BROKEN, _PASSED)]
 
 
@@ -67,7 +67,7 @@ async def _call_in_task(action: Callable[[], object]) -> None:
 
 
 class _BarrierBase:
-    """What `Barrier` and `AsyncBarrier` share."""
+    """The operations shared by `Barrier` and `AsyncBarrier`."""
 
     def __init__(
         self,
@@ -78,12 +78,12 @@ class _BarrierBase:
         timeout: float | None = None,
     ) -> None:
         if action is not None and not callable(action):
-            raise UsageError(f"action is a function without arguments; got {action!r:.50}")
+            raise UsageError(f"action must be a function without arguments; got {action!r:.50}")
         if iscoroutinefunction(action) and not isinstance(self, AsyncBarrier):
             raise FlavourError(
                 "action is a coroutine function: use an AsyncCluster, or give a plain function"
             )
-        deadline_of(node, timeout)  # raises if it is wrong
+        deadline_of(node, timeout)  # validates the timeout
         self.name = plain_name(name)
         self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
         self._node = node = shard_for(node, name)
@@ -107,7 +107,11 @@ class _BarrierBase:
                 return index
 
     def _arrive_gen(self, party: str, until_ms: int) -> OpGen[int | None]:
-        """Be a party. None: it has left with its session, and has time to arrive again."""
+        """
+        Arrive at the barrier, wait for it to open, and return this party's index.
+
+        Return None if the party was removed because its session expired, and there is still time to arrive again.
+        """
         cache = WatchCache(self._prefix)
         yield from cache.load_gen()
         self._check(cache.items, party)
@@ -141,7 +145,10 @@ class _BarrierBase:
                 )
 
     def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int | None]:
-        """Watch the keys, revision by revision, until they show what has become of this party. None: it was removed."""
+        """
+        Watch the barrier's keys until this party passes, and return its index, or None if it was removed without
+        passing.
+        """
         node, prefix = self._node, self._prefix
         give_up_ms = until_ms + node.request_timeout_ms
         items = cache.items
@@ -153,7 +160,7 @@ class _BarrierBase:
             if party in items and (party in changes or _BROKEN in changes):
                 self._check(items, party)
             if cache.feed.found:
-                continue  # decide only by the latest revision
+                continue  # catch up with the latest revision before deciding
             if party in items:
                 waiting = _parties_of(items)
                 if waiting.index(party) == self.parties - 1 and tried != waiting[: self.parties]:
@@ -166,34 +173,35 @@ class _BarrierBase:
                             f"barrier {self.name!r} is broken: {len(waiting)} of {self.parties} parties had arrived at "
                             "the timeout; reset() repairs it"
                         )
-                    until_ms = give_up_ms  # the next changes say who has removed this party
+                    until_ms = give_up_ms  # the next changes will show why this party was removed
             if node.clock() >= give_up_ms:
                 raise CommitTimeout(
                     f"barrier {self.name!r}: no answer in time; the others may have passed it"
                 )
 
     def _open_gen(self, parties: list[str]) -> OpGen[bool]:
-        """Run the action, and let the parties pass. False: one of them has left, or the barrier is broken."""
+        """Run the action and let `parties` pass. Return False if one of them has left or the barrier has been broken."""
         prefix = self._prefix
         if self._action is not None:
             try:
                 yield Do(self._action, partial(_call_in_task, self._action))
             except Exception:
-                with suppress(CoordError):  # the caller needs the error of the action
+                with suppress(CoordError):  # do not mask the action's exception
                     yield from self._abort_gen()
                 raise
         conditions = [prefix.has(_BROKEN, None), *[prefix.has(party, self._value) for party in parties]]
         try:
             return (yield from prefix.write_gen({**dict.fromkeys(parties), _PASSED: _MARK}, conditions))
         finally:
-            # The parties find the mark in the history. So a barrier that nobody uses needs no key.
+            # The parties see the marker in the watch history, so we can delete it. An idle barrier then has no keys.
             yield Request(RequestKind.COMMAND, Maps.delete.encode(*prefix.place(_PASSED)), is_detached=True)
 
     def _abort_gen(self) -> OpGen[None]:
         yield from self._prefix.write_gen({_BROKEN: _MARK})
 
     def _reset_gen(self) -> OpGen[None]:
-        # All parties go with the mark: they have been told that the barrier broke, and must not count any more.
+        # Remove the parties together with the marker. They have already seen the barrier break and must no longer
+        # count.
         prefix = self._prefix
         while True:
             revision, items = yield from prefix.read_gen()
@@ -212,56 +220,64 @@ class _BarrierBase:
 
 class Barrier(_BarrierBase):
     """
-    `threading.Barrier` for the threads of all processes: `cluster.barrier("loaded", 3)`. Thread-safe.
+    A thread-safe barrier that works like `threading.Barrier`, but across processes.
 
-    A party that is interrupted stops counting, and so does one whose process dies, after `session_ttl`. The others wait on.
-    A party whose process only loses its session arrives again.
+    Each party blocks until all of them have arrived::
 
-    The last party runs its `action` before all pass. If the action raises, the barrier breaks. Timeouts go on while it runs.
-    If a party leaves meanwhile, the action runs again when the barrier is full again.
+        barrier = cluster.barrier("loaded", 3)
+        barrier.wait(timeout=60)
+
+    A party stops counting if it is interrupted, or `session_ttl` after its process dies, and the others keep waiting.
+    If a process only loses its session, its parties automatically arrive again.
+
+    The last party to arrive runs its `action` before the barrier opens. If the action raises, the barrier breaks.
+    Timeouts keep running during the action. If a party leaves in the meantime, the action runs again the next time the
+    barrier is full.
 
     .. versionadded:: 0.1
     """
 
     def wait(self, timeout: float | None = -1) -> int:
         """
-        Wait until `parties` parties wait. Returns a number from 0 to `parties - 1`, another one for each party.
+        Block until all parties have arrived, and return an index from 0 to `parties - 1` that differs for each party.
 
         Args:
-            timeout: Seconds until the barrier breaks. None: without a limit. -1: that of the handle.
+            timeout: The number of seconds after which the barrier breaks, or None to wait indefinitely. The default of
+                -1 uses the timeout that the barrier was created with.
 
         Raises:
-            threading.BrokenBarrierError: The barrier is broken, or was reset. Nobody has passed together with this party.
-            UsageError: Others wait with another number of parties.
-            NoQuorum: The timeout is over, and the cluster could not be asked; nothing happened.
-            IndeterminateError: The cluster did not answer later on. The others may have passed.
+            threading.BrokenBarrierError: The barrier is broken or was reset. No other party has passed with this one.
+            UsageError: Other parties are waiting with a different value of `parties`.
+            NoQuorum: The cluster could not be reached before the timeout. Nothing happened.
+            IndeterminateError: The cluster stopped responding after this party arrived. The others may have passed.
         """
         return self._node.run(self._wait_gen(unique_name(), timeout))
 
     def abort(self) -> None:
-        """Break the barrier, for present and later waits. It stays broken until `reset()`, also over restarts."""
+        """Break the barrier, so that current and future waits fail. It stays broken until `reset()`, even across restarts."""
         self._node.run(self._abort_gen())
 
     def reset(self) -> None:
-        """Make the barrier empty and whole. Parties that wait now get a BrokenBarrierError."""
+        """Return the barrier to its empty, unbroken state. Parties that are currently waiting get a BrokenBarrierError."""
         self._node.run(self._reset_gen())
 
     @property
     def n_waiting(self) -> int:
-        """The number of waiting parties. It asks the cluster."""
+        """The number of parties that are currently waiting. Reading this property queries the cluster."""
         return self._node.run(self._waiting_gen())
 
     @property
     def broken(self) -> bool:
-        """Whether the barrier is broken. It asks the cluster."""
+        """True if the barrier is broken. Reading this property queries the cluster."""
         return self._node.run(self._is_broken_gen())
 
 
 class AsyncBarrier(_BarrierBase, AsyncBlock):
     """
-    `Barrier` for tasks, like `asyncio.Barrier`: it raises `asyncio.BrokenBarrierError`, and `async with` waits.
+    The asyncio version of `Barrier`, modelled on `asyncio.Barrier`.
 
-    A cancelled party leaves in the background, and the barrier stays whole. The action may be a coroutine function.
+    It raises `asyncio.BrokenBarrierError`, and entering it with `async with` waits for the other parties. A cancelled
+    party leaves in the background without breaking the barrier. The action may be a coroutine function.
 
     .. versionadded:: 0.1
     """
@@ -270,7 +286,7 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
         return asyncio.BrokenBarrierError(message)
 
     async def wait(self, timeout: float | None = -1) -> int:
-        """See `Barrier.wait`."""
+        """Wait until all parties have arrived, and return this party's index. See `Barrier.wait`."""
         return await self._node.arun(self._wait_gen(unique_name(), timeout))
 
     async def __aenter__(self) -> int:
@@ -280,26 +296,26 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
         pass
 
     async def abort(self) -> None:
-        """See `Barrier.abort`."""
+        """Break the barrier, so that current and future waits fail. See `Barrier.abort`."""
         await self._node.arun(self._abort_gen())
 
     async def reset(self) -> None:
-        """See `Barrier.reset`."""
+        """Return the barrier to its empty, unbroken state. See `Barrier.reset`."""
         await self._node.arun(self._reset_gen())
 
     @property
     def n_waiting(self) -> Awaitable[int]:
-        """The number of waiting parties: `await barrier.n_waiting`."""
+        """The number of parties that are currently waiting. Use it as `await barrier.n_waiting`."""
         return self._node.arun(self._waiting_gen())
 
     @property
     def broken(self) -> Awaitable[bool]:
-        """Whether the barrier is broken: `await barrier.broken`."""
+        """True if the barrier is broken. Use it as `await barrier.broken`."""
         return self._node.arun(self._is_broken_gen())
 
 
 class _LatchBase:
-    """What `Latch` and `AsyncLatch` share. The key prefix has one lasting item for each finished part."""
+    """The operations shared by `Latch` and `AsyncLatch`. Each finished part is stored as one persistent key."""
 
     def __init__(self, node: Node, name: str, count: int) -> None:
         self.name = plain_name(name)
@@ -311,7 +327,7 @@ class _LatchBase:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
 
     def _count_down_gen(self, part: str) -> OpGen[None]:
-        encode_name(part, "part")  # raises if it is no name
+        encode_name(part, "part")  # validates the name
         yield from self._prefix.write_gen({part: _MARK})
 
     def _remaining_gen(self) -> OpGen[int]:
@@ -337,59 +353,67 @@ class _LatchBase:
 
 class Latch(_LatchBase):
     """
-    Opens when `count` parts of a job are finished: `cluster.latch("import-17", 8)`. Thread-safe.
+    A thread-safe countdown latch, which opens when `count` parts of a job have finished.
 
-    A finished part stays finished when its process ends. The cluster keeps the parts until `reset()`.
+    Workers count down, and any process can wait for the job::
+
+        latch = cluster.latch("import-17", 8)
+        latch.count_down("file-3")  # in each worker
+        is_finished = latch.wait(timeout=600)
+
+    A finished part still counts after its process exits. The cluster stores the parts until `reset()` is called.
 
     .. versionadded:: 0.1
     """
 
     def count_down(self, part: str | None = None) -> None:
         """
-        Finish one part.
+        Mark one part of the job as finished.
 
         Args:
-            part: Its name. A name counts once, so the call can be repeated after a CommitTimeout or a restart.
+            part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
+                safely be repeated after a CommitTimeout or a restart.
         """
         self._node.run(self._count_down_gen(unique_name() if part is None else part))
 
     def wait(self, timeout: float | None = None) -> bool:
         """
-        Wait until the latch is open, like `threading.Event.wait`. False: it was not seen open within `timeout` seconds.
+        Block until the latch opens and return True, or return False if it was not seen to open within `timeout`
+        seconds.
 
         Raises:
-            NoQuorum: The timeout is over, and the cluster has never answered.
+            NoQuorum: The cluster did not respond at all before the timeout.
         """
         return self._node.run(self._wait_gen(timeout))
 
     def remaining(self) -> int:
-        """The number of parts that are not finished."""
+        """Return the number of parts that have not finished yet."""
         return self._node.run(self._remaining_gen())
 
     def reset(self) -> None:
-        """Forget the finished parts. The latch is closed again, and needs no memory."""
+        """Delete all finished parts, which closes the latch again and frees its memory in the cluster."""
         self._node.run(self._reset_gen())
 
 
 class AsyncLatch(_LatchBase):
     """
-    `Latch` for tasks. A cancelled `count_down` may still count.
+    The asyncio version of `Latch`. A `count_down` that is cancelled may still take effect.
 
     .. versionadded:: 0.1
     """
 
     async def count_down(self, part: str | None = None) -> None:
-        """See `Latch.count_down`."""
+        """Mark one part of the job as finished. See `Latch.count_down`."""
         await self._node.arun(self._count_down_gen(unique_name() if part is None else part))
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """See `Latch.wait`."""
+        """Wait until the latch opens and return True, or return False on timeout. See `Latch.wait`."""
         return await self._node.arun(self._wait_gen(timeout))
 
     async def remaining(self) -> int:
-        """The number of parts that are not finished."""
+        """Return the number of parts that have not finished yet."""
         return await self._node.arun(self._remaining_gen())
 
     async def reset(self) -> None:
-        """See `Latch.reset`."""
+        """Delete all finished parts, which closes the latch again. See `Latch.reset`."""
         await self._node.arun(self._reset_gen())

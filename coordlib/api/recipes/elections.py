@@ -1,9 +1,10 @@
 """
-Leader election, and work that only one process does: `leader_only` and `once_per`.
+Leader election, and two ways to run work in only one process: `leader_only` and `once_per`.
 
-An election is a lock whose holder leads. The leader announces itself with an `EphemeralKey` that is guarded by its grant.
+An election is a lock whose holder is the leader. The leader announces itself by writing an `EphemeralKey` that is
+guarded by its grant.
 
-Invariant: the tokens in the announcements of an election never decrease.
+Invariant: the fencing tokens in the announcements of an election never decrease.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ _POLL_SECONDS: Final = 0.01
 
 
 class Leader(NamedTuple):
-    """The leader of an election: the name of its process, the token of its grant, and its payload."""
+    """The leader of an election, described by the name of its process, its fencing token and its payload."""
 
     owner: str
     token: Token
@@ -63,7 +64,7 @@ def _leader_of(items: Items) -> Leader | None:
 
 @dataclass
 class _Candidate:
-    """What an election object shares with its campaigns. `latest` is the last campaign that has won."""
+    """The state that an election object shares with its campaigns. `latest` is the most recent campaign that won."""
 
     prefix: KeyPrefix
     payload: Any
@@ -71,7 +72,12 @@ class _Candidate:
 
 
 class _Campaign(Acquisition):
-    """An acquisition of an election's lock. It is granted only once it has been announced, and retracts that when it ends."""
+    """
+    An acquisition of an election's lock that also announces the new leader.
+
+    The acquisition only succeeds once the announcement has been written, and retracts it when the grant is released or
+    lost.
+    """
 
     def __init__(
         self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None
@@ -95,7 +101,7 @@ class _Campaign(Acquisition):
         return token
 
     def proclaim_gen(self, payload: Any) -> OpGen[None]:
-        """Replace the announcement. If this raises, the caller must resign."""
+        """Replace the leader's announcement with one that carries `payload`. If this raises, the caller must resign."""
         previous = self._announcement
         try:
             yield from self._announce_gen(self.token, payload)
@@ -122,7 +128,7 @@ class _Campaign(Acquisition):
 
 
 class _ElectionBase(Generic[L]):
-    """What `Election` and `AsyncElection` share."""
+    """The operations shared by `Election` and `AsyncElection`."""
 
     _lock_class: type[L]
 
@@ -147,12 +153,15 @@ class _ElectionBase(Generic[L]):
 
     @property
     def grant(self) -> Grant | None:
-        """The grant of this candidate while it leads, and otherwise None. It is judged by the local clock."""
+        """
+        The grant of this candidate if it is the leader, or None otherwise. This is determined locally, without a
+        request.
+        """
         return self._leadership
 
     @property
     def is_leader(self) -> bool:
-        """Whether this candidate currently leads. See `grant`."""
+        """True if this candidate is currently the leader. Like `grant`, this is determined locally."""
         return self._leadership is not None
 
     @property
@@ -178,7 +187,7 @@ class _ElectionBase(Generic[L]):
         self._candidate.payload = payload
 
     def _holds(self) -> list[Hold]:
-        """Return what `resign` ends: the holds of the latest leadership, in whichever thread or task it began."""
+        """Return the holds that `resign` must release, regardless of which thread or task won the election."""
         latest = self._candidate.latest
         return [] if latest is None else [hold for hold in latest.holds if hold.lock is self._lock]
 
@@ -190,7 +199,7 @@ class _ElectionBase(Generic[L]):
         _, items = yield from self._prefix.read_gen()
         leader = _leader_of(items)
         if leader is None or leader.token != (yield from info_gen(self._spec)).token:
-            return None  # an announcement may outlast its grant for a moment
+            return None  # an announcement can briefly outlive its grant
         return leader
 
 
@@ -203,10 +212,16 @@ def _lock_name(election: str) -> str:
 
 class Election(_ElectionBase[Lock]):
     """
-    One candidate of an election: `with cluster.election("scheduler") as grant` runs its block as the leader.
+    A candidate in a leader election.
 
-    Candidates lead in the order in which they came. Leadership is the grant of a lock: it has a token, guards writes, and is
-    lost in the same way. It is independent of the leader of the cluster's members. Looking needs no campaign.
+    The body of a `with` block runs once this candidate has become the leader::
+
+        with cluster.election("scheduler") as grant:
+            print("leading with fencing token", grant.token)
+
+    Candidates become leader in order of arrival. Leadership is the grant of a lock, so it has a fencing token, can
+    guard writes, and can be lost in the same ways. It is unrelated to the Raft leader of the cluster. You can call
+    `leader` and `watch` without campaigning.
 
     .. versionadded:: 0.1
     """
@@ -215,28 +230,31 @@ class Election(_ElectionBase[Lock]):
 
     def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """
-        Become the leader, until `resign()` or a loss. Returns the grant, or None if this candidate was not elected in time.
+        Wait to become the leader and return the grant, or return None if this candidate was not elected in time.
 
-        A candidate that leads already gets its grant at once. Arguments and errors are those of `Lock.acquire`. After an error
-        it does not lead.
+        The candidate remains the leader until it calls `resign()` or loses the grant. If it is already the leader, its
+        grant is returned immediately. The arguments and errors are those of `Lock.acquire`. After an error, the
+        candidate is not the leader.
         """
         return self.grant or self._lock.acquire(blocking, timeout)
 
     def proclaim(self, payload: Any) -> None:
         """
-        Change the payload of this leader. If the cluster does not confirm that, the leader resigns and raises the error.
+        Publish a new payload as the leader. If the cluster does not confirm the change, resign and raise the error.
 
         Raises:
-            NotHolder: This candidate does not lead.
+            NotHolder: This candidate is not the leader.
         """
         self._node.run(self._proclaim_gen(payload))
 
     def resign(self) -> None:
         """
-        Let the next candidate lead, if this one leads. A waiting campaign ends as after `Lock.cancel`. Any thread may call it.
+        Give up the leadership, if this candidate has it, so that the next candidate can take over.
+
+        A campaign that is still waiting is cancelled, as with `Lock.cancel`. This method can be called from any thread.
 
         Raises:
-            LockLost: The leadership had been lost before; another process may have led meanwhile.
+            LockLost: The leadership had already been lost, so another process may have been the leader in the meantime.
         """
         self._lock.cancel()
         if self._holds():
@@ -249,17 +267,20 @@ class Election(_ElectionBase[Lock]):
         self._lock.__exit__(kind, error, trace)
 
     def leader(self) -> Leader | None:
-        """The present leader. None: there is none, or the leadership is just changing hands."""
+        """Return the current leader, or None if there is no leader or a handover is in progress."""
         return self._node.run(self._leader_gen())
 
     def watch(self) -> Observer[Leader | None]:
-        """The present leader, and then each new leader or payload: `for leader in election.watch()`."""
+        """
+        Return an iterator that yields the current leader, and then yields again whenever the leader or its payload
+        changes.
+        """
         return Observer(self._node, self._prefix, _leader_of)
 
 
 class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
     """
-    `Election` for tasks, and for `async with`. A cancelled campaign is withdrawn.
+    The asyncio version of `Election`, for use with `async with`. Cancelling a campaign withdraws the candidate.
 
     .. versionadded:: 0.1
     """
@@ -267,15 +288,15 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
     _lock_class = AsyncLock
 
     async def campaign(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
-        """See `Election.campaign`."""
+        """Wait to become the leader and return the grant, or None if not elected in time. See `Election.campaign`."""
         return self.grant or await self._lock.acquire(blocking, timeout)
 
     async def proclaim(self, payload: Any) -> None:
-        """See `Election.proclaim`."""
+        """Publish a new payload as the leader. See `Election.proclaim`."""
         await self._node.arun(self._proclaim_gen(payload))
 
     async def resign(self) -> None:
-        """See `Election.resign`."""
+        """Give up the leadership, or cancel a waiting campaign. See `Election.resign`."""
         self._lock.cancel()
         if self._holds():
             await self._node.arun(self._resign_gen())
@@ -287,16 +308,16 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
         await self._lock.__aexit__(kind, error, trace)
 
     async def leader(self) -> Leader | None:
-        """See `Election.leader`."""
+        """Return the current leader, or None if there is none. See `Election.leader`."""
         return await self._node.arun(self._leader_gen())
 
     def watch(self) -> AsyncObserver[Leader | None]:
-        """See `Election.watch`: `async for leader in election.watch()`."""
+        """Return an asynchronous iterator over the current leader and its successors. See `Election.watch`."""
         return AsyncObserver(self._node, self._prefix, _leader_of)
 
 
 class LeaderOnly:
-    """The decorator that `Cluster.leader_only` returns."""
+    """A decorator that runs a function only in the process that leads an election. See `Cluster.leader_only`."""
 
     def __init__(self, node: Node, name: str, *, is_async: bool) -> None:
         if callable(name):
@@ -307,7 +328,7 @@ class LeaderOnly:
         self._key = lock_spec(node, _lock_name(self._name)).keys[0]
 
     def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
-        """Return the grant if a candidate in this process leads, False if another one does, and None if there is no leader."""
+        """Return the leader's grant if it belongs to this process, False if another process leads, or None if none does."""
         for _ in range(_POLLS_MAX):
             holder, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
             session = self._node.driver.view
@@ -377,12 +398,16 @@ def _holding(grant: Acquisition) -> Iterator[None]:
 
 
 def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
-    """See `Cluster.once_per`. The winner inserts a key, which the cluster removes when the period is over."""
-    encode_name(name, "period")  # raises if it is no name
-    milliseconds(seconds, "seconds", high=10**12)  # None, too, is no period
+    """
+    Return True for only one caller per period of `seconds`. This implements `Cluster.once_per`.
+
+    The winner inserts a key, which the cluster removes at the end of the period.
+    """
+    encode_name(name, "period")  # validates the name
+    milliseconds(seconds, "seconds", high=10**12)  # also rejects None
     periods, key = ReplicatedMap(node, b"coordlib.once_per"), encode_key(name)
     if (yield from periods.contains_gen(key)):
-        return False  # without a log entry
+        return False  # a read avoids writing a log entry
     try:
         yield from periods.insert_gen(key, encode_value(None), None, encode_ttl(node, seconds))
     except KeyExists:

@@ -1,9 +1,10 @@
 """
-Groups of processes: who is there, and who works on which key.
+Process groups, which track their live members and distribute keys among them.
 
-Each join writes an `EphemeralKey` of its own, with [member, payload]. So no late request can overwrite or remove a later join.
+Each join writes its own `EphemeralKey` with the value [member, payload], so a delayed request can never overwrite or
+remove a later join.
 
-Source: keys are shared out by rendezvous hashing (Thaler and Ravishankar, 1998).
+Source: keys are distributed by rendezvous hashing (Thaler and Ravishankar, 1998).
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ log = logging.getLogger("coordlib")
 
 class Roster(Mapping[str, Any]):
     """
-    The members of a group at one moment: their payloads by name, sorted by name. It never changes.
+    An immutable snapshot of a group, which maps member names to payloads and is sorted by name.
 
-    All processes with the same roster share out keys in the same way. But they learn of a new roster at different times. So
-    two members may work on one key for a moment. If that must not happen, take a lock for the key.
+    Processes that have the same roster distribute keys in the same way. However, they receive a new roster at different
+    times, so two members may briefly work on the same key. If that is not acceptable, acquire a lock for the key.
 
     .. versionadded:: 0.1
     """
@@ -57,17 +58,20 @@ class Roster(Mapping[str, Any]):
 
     def owner(self, key: str | bytes | int) -> str | None:
         """
-        The member for one of many keys, such as customers. None: the group is empty.
+        Return the member that is responsible for `key`, or None if the group is empty.
 
-        A key moves only to a member that joins, or from a member that leaves.
+        Use this for large or open-ended sets of keys, such as customer ids. A key only moves to a member that has just
+        joined, or away from a member that has left.
         """
         return max(self, key=partial(_score, encode_key(key)), default=None)
 
     def share(self, keys: Iterable[Key]) -> dict[str, list[Key]]:
         """
-        The keys of each member, for a known set of keys, such as partitions. The shares differ by at most one key.
+        Distribute a fixed set of keys, such as partitions, evenly among the members, and return the keys of each
+        member.
 
-        A key goes to its `owner` unless that member has enough. So use only one of the two methods for the same keys.
+        The sizes of the shares differ by at most one. A key goes to its `owner` unless that member's share is full, so
+        the two methods can disagree and should not be mixed for the same keys.
         """
         shares: dict[str, list[Key]] = {member: [] for member in self}
         if not shares:
@@ -88,21 +92,22 @@ def _score(key: bytes, member: str) -> bytes:
 
 
 def _roster_of(items: Items) -> Roster:
-    return Roster(dict(map(decode_value, items.values())))  # the latest join of a name counts
+    return Roster(dict(map(decode_value, items.values())))  # the latest join under a name wins
 
 
 class _Membership:
     """
-    One join, over all sessions of this process.
+    A group membership, which is renewed in each new session of this process.
 
-    The node thread renews it while the caller may end it, and neither waits for the other. The node thread adds a key
-    and then reads `is_over`. The caller sets `is_over` and then reads the keys. So one of them withdraws the new one.
+    The node thread may renew the membership while the caller is ending it, and neither takes a lock. The node thread
+    adds a key and then reads `is_over`, whereas the caller sets `is_over` and then reads the keys, so at least one of
+    them withdraws the new key.
     """
 
     def __init__(self, prefix: KeyPrefix, unique: str, member: str, payload: Any) -> None:
         self.member = member
         self.is_over = False
-        self.driver: RequestDriver | None = None  # of its shard
+        self.driver: RequestDriver | None = None  # the driver of the group's shard
         self._prefix = prefix
         self._unique = unique
         self._numbers = count()
@@ -113,14 +118,14 @@ class _Membership:
         return EphemeralKey(self._prefix, f"{self._unique}.{next(self._numbers)}", self._value)
 
     def renew(self, driver: RequestDriver, view: SessionView) -> None:
-        """Join in this session, unless that was done."""
+        """Rejoin the group in the session `view`, unless this membership has already joined in that session."""
         if view.state is not SessionState.CONNECTED or self.ephemerals[-1].request.view is view:
             return
         ephemeral = self._new_ephemeral_key()
         request = ephemeral.request
         request.view, request.is_detached, request.wake = view, True, partial(self._renewed, request)
         self.ephemerals.append(ephemeral)
-        del self.ephemerals[:-4]  # older ones have ended with their sessions
+        del self.ephemerals[:-4]  # older keys have expired with their sessions
         driver.submit(request)
         if self.is_over:
             driver.submit(ephemeral.withdrawal())
@@ -146,14 +151,14 @@ class _Membership:
 
 
 class _Memberships:
-    """The memberships of this process, by handle. A forked child has none. See `Node.component`."""
+    """A `Node.component` that tracks the membership of each group object in this process. A forked child starts with none."""
 
     def __init__(self, node: Node) -> None:
         self.by_handle: dict[_GroupBase, _Membership] = {}
         self._listened: dict[NodeDriver, None] = {}  # one for each shard
 
     def add(self, handle: _GroupBase, membership: _Membership) -> None:
-        """Renew it in each new session."""
+        """Register `membership`, so that it is renewed in every new session."""
         driver = membership.driver = handle._node.driver
         self.by_handle[handle] = membership
         if driver not in self._listened:
@@ -171,7 +176,7 @@ class _Memberships:
 
 
 class _GroupBase:
-    """What `Group` and `AsyncGroup` share."""
+    """The operations shared by `Group` and `AsyncGroup`."""
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = plain_name(name)
@@ -183,13 +188,13 @@ class _GroupBase:
 
     @property
     def member(self) -> str | None:
-        """The name under which this handle has joined in this process, if it has."""
+        """The name under which this object has joined the group in this process, or None if it has not joined."""
         membership = self._node.component(_Memberships).by_handle.get(self)
         return None if membership is None else membership.member
 
     def _join_gen(self, payload: Any, member: str | None, unique: str) -> OpGen[str]:
         member = (self.member or unique) if member is None else plain_name(member)
-        encode_name(member, "member")  # raises if it is no name
+        encode_name(member, "member")  # validates the name
         memberships = self._node.component(_Memberships)
         membership = _Membership(self._prefix, unique, member, payload)
         try:
@@ -200,7 +205,7 @@ class _GroupBase:
         before = memberships.by_handle.get(self)
         memberships.add(self, membership)
         if before is not None:
-            with suppress(CoordError):  # the removal goes on in the background, and the later join counts
+            with suppress(CoordError):  # the removal continues in the background, and the later join wins
                 yield from before.end_gen()
         return member
 
@@ -221,79 +226,92 @@ class _GroupBase:
 
 class Group(_GroupBase):
     """
-    Processes that see each other and share out work: `cluster.group("workers")`.
+    A group of processes that can discover each other and divide work among themselves.
 
-    A handle is at most one member, and one thread at a time may join or leave with it. Looking needs no join.
+    Join the group, and use its roster to decide which keys this process is responsible for::
+
+        group = cluster.group("workers")
+        me = group.join({"host": "10.0.0.7"})
+        my_partitions = group.members().share(range(16))[me]
+
+    A `Group` object represents at most one member, and only one thread at a time may call its `join` or `leave`. You
+    can call `members` and `watch` without joining.
 
     .. versionadded:: 0.1
     """
 
     def join(self, payload: Any = None, *, member: str | None = None) -> str:
         """
-        Be a member until `leave()`, or until this process ends. Returns the member's name. Join again to change the payload.
+        Join the group and return the member's name. Call this again to change the payload.
 
-        A process that crashes or is cut off leaves after `session_ttl`. If it gets contact again, it joins again by itself. A
-        forked child is no member.
+        The membership lasts until `leave()` is called or the process exits. A process that crashes or is partitioned
+        from the cluster is removed after `session_ttl`, and rejoins automatically if it reconnects. A forked child does
+        not inherit the membership.
 
         Args:
-            payload: For the others, for example an address. Any value that a map takes.
-            member: By default a random name. A process that restarts with the same name keeps its keys. Handles with the same
-                name are one member, with the latest payload.
+            payload: Information for the other members, such as an address. It can be any value that a map accepts.
+            member: The member's name, which is random by default. A process that restarts under the same name keeps its
+                keys. Several joins under one name count as a single member with the latest payload.
 
         Raises:
-            NoQuorum, CommitTimeout, LeadershipLost: The cluster did not answer. A join that still happens is undone.
+            NoQuorum, CommitTimeout, LeadershipLost: The cluster did not respond. If the join takes effect later, it is
+                undone.
         """
         return self._node.run(self._join_gen(payload, member, unique_name()))
 
     def leave(self) -> None:
         """
-        Leave the group, if this handle has joined it.
+        Leave the group. This does nothing if this object has not joined.
 
         Raises:
-            NoQuorum, CommitTimeout, LeadershipLost: The cluster did not answer. It is retried in the background.
+            NoQuorum, CommitTimeout, LeadershipLost: The cluster did not respond. The request is retried in the
+                background.
         """
         self._node.run(self._leave_gen())
 
     def remove(self, member: str) -> bool:
         """
-        Remove a member that is known to be dead, without a wait for its `session_ttl`. Returns whether it was there.
+        Remove a member that is known to be dead without waiting for its `session_ttl`, and return True if it was in the
+        group.
 
-        A living member is not told, and comes back with its next join or session.
+        If the member is in fact alive, it is not notified, and it reappears with its next join or session.
         """
         return self._node.run(self._remove_gen(member))
 
     def members(self) -> Roster:
-        """The present members."""
+        """Return the current members of the group and their payloads."""
         return self._node.run(self._members_gen())
 
     def watch(self) -> Observer[Roster]:
-        """The present members, and then the members after each change: `for roster in group.watch()`."""
+        """Return an iterator that yields the current roster, and then a new roster after each change."""
         return Observer(self._node, self._prefix, _roster_of)
 
 
 class AsyncGroup(_GroupBase):
     """
-    `Group` for tasks. A cancelled first `join` is undone, and a cancelled `leave` goes on in the background.
+    The asyncio version of `Group`.
+
+    If the first `join` is cancelled, it is undone. If `leave` is cancelled, it continues in the background.
 
     .. versionadded:: 0.1
     """
 
     async def join(self, payload: Any = None, *, member: str | None = None) -> str:
-        """See `Group.join`."""
+        """Join the group and return the member's name. See `Group.join`."""
         return await self._node.arun(self._join_gen(payload, member, unique_name()))
 
     async def leave(self) -> None:
-        """See `Group.leave`."""
+        """Leave the group, if this object has joined it. See `Group.leave`."""
         await self._node.arun(self._leave_gen())
 
     async def remove(self, member: str) -> bool:
-        """See `Group.remove`."""
+        """Remove a member that is known to be dead. See `Group.remove`."""
         return await self._node.arun(self._remove_gen(member))
 
     async def members(self) -> Roster:
-        """The present members."""
+        """Return the current members of the group and their payloads."""
         return await self._node.arun(self._members_gen())
 
     def watch(self) -> AsyncObserver[Roster]:
-        """See `Group.watch`: `async for roster in group.watch()`."""
+        """Return an asynchronous iterator that yields the current roster, and then a new roster after each change."""
         return AsyncObserver(self._node, self._prefix, _roster_of)

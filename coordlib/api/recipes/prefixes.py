@@ -1,8 +1,9 @@
 """
-What groups, elections, barriers and latches are made of. They have no commands of their own.
+The building blocks of groups, elections, barriers and latches, which need no commands of their own.
 
-Each of them is a `KeyPrefix`: the keys with one prefix, in a map that coordlib keeps for itself. A process takes part with an
-`EphemeralKey`, which ends with its session. It waits with a `WatchCache`: a copy of the keys that a watch keeps current.
+Each of these objects stores its state under a `KeyPrefix` in one of coordlib's internal maps. A process participates by
+writing an `EphemeralKey`, which expires with its session. It waits for changes with a `WatchCache`, a local copy of the
+keys that is kept up to date by a watch.
 """
 
 from __future__ import annotations
@@ -40,41 +41,41 @@ __all__ = [
 T = TypeVar("T")
 
 Items = dict[str, bytes]
-"""The encoded values under a key prefix by name, oldest first."""
+"""The encoded values under a key prefix, keyed by item name and ordered from oldest to newest."""
 
 
 def unique_name() -> str:
-    """A name that no other process chooses. Handles call this, because operations use no randomness."""
+    """Return a random, globally unique name. Operations must be deterministic, so their callers generate names for them."""
     return os.urandom(12).hex()
 
 
 class KeyPrefix:
     """
-    The items of one object, for example of the group "workers".
+    The range of map keys that stores the state of one recipe object, such as the group "workers".
 
     Disk: the map is "coordlib.<kind>", and a key is "<length of the name>:<name>/<item>".
     """
 
     def __init__(self, node: Node, kind: str, name: str) -> None:
-        encode_name(name, kind)  # raises if it is no name
+        encode_name(name, kind)  # validates the name
         self.node = node
         self.map = f"coordlib.{kind}".encode()
         self._prefix = f"{len(name)}:{plain_name(name)}/"
         self.span = key_range(self._prefix)
 
     def place(self, item: str) -> tuple[bytes, bytes]:
-        """The map and the key of an item."""
+        """Return the map name and the encoded key under which `item` is stored."""
         return self.map, encode_key(self._prefix + item)
 
     def item_of(self, key: bytes) -> str:
         return str(decode_key(key)).removeprefix(self._prefix)
 
     def has(self, item: str, value: bytes | None) -> Part:
-        """A condition for `write_gen`. None: the item is not there."""
+        """Return a condition for `write_gen` that holds if `item` has `value`, or if it is absent and `value` is None."""
         return Maps.key_equals.part(*self.place(item), value)
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:
-        """A present revision of the cluster, and the items at it."""
+        """Read all items under the prefix, and return them together with the revision at which they were read."""
         node, (start, stop) = self.node, self.span
         flat: list[bytes] = []
         revision, map_revision, is_more = 0, None, True
@@ -90,7 +91,10 @@ class KeyPrefix:
         return revision, {self.item_of(key): record[VALUE_AT:] for record, key in records}
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
-        """Make all changes in one log entry if all conditions hold. Returns whether they did. None removes an item."""
+        """
+        Apply `changes` atomically if all `conditions` hold, and return True if they did. A value of None deletes the
+        item.
+        """
         writes = [
             Maps.delete_key.part(*self.place(item))
             if value is None
@@ -100,15 +104,16 @@ class KeyPrefix:
         body = Transactions.decide.encode(b"", conditions=conditions, writes=writes, otherwise=())
         status, *_, failed = yield from ask_gen(self.node, RequestKind.COMMAND, body)
         if status != TxStatus.COMMITTED:
-            raise QuotaExceeded("it would exceed a replicated limit; nothing was written")
+            raise QuotaExceeded("the write would exceed a replicated limit; nothing was written")
         return bool(failed < 0)
 
 
 class EphemeralKey:
     """
-    An item that ends with the session of this process, or when it is withdrawn. Its name or its value is unique.
+    A key that exists until it is withdrawn or the session of this process expires. Its name or its value must be
+    unique.
 
-    Invariant: after the withdrawal the item is gone for ever, even if the request that writes it arrives later.
+    Invariant: once the key has been withdrawn it never reappears, even if the request that writes it arrives later.
     """
 
     def __init__(self, prefix: KeyPrefix, item: str, value: bytes, guard: Guard = None) -> None:
@@ -119,25 +124,26 @@ class EphemeralKey:
         self.request = Request(RequestKind.COMMAND, body)
 
     def write_gen(self) -> OpGen[None]:
-        """Write the item. If this raises, the caller must yield the `withdrawal`."""
+        """Write the key. If this raises, the caller must yield `withdrawal()` to clean up."""
         node = self._prefix.node
         self.request.deadline_ms = node.clock() + node.request_timeout_ms
         yield self.request
 
     def remove_gen(self) -> OpGen[None]:
-        """Remove the item now. If this raises, the caller must yield the `withdrawal`."""
+        """Remove the key and wait for confirmation. If this raises, the caller must yield `withdrawal()` to clean up."""
         if self.request.reply is None:
             yield self.withdrawal()
         yield from self._prefix.write_gen({self._item: None}, [self._prefix.has(self._item, self._value)])
 
     def withdrawal(self) -> Withdrawal:
-        """A request that removes the item in the background."""
+        """Return a request that removes the key in the background."""
         return Withdrawal(self.request, partial(undo_write, self._prefix.place(self._item), self._value))
 
 
 def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes:
     """Return a command that removes a key if it has `value`, and otherwise cancels the request that would write it."""
-    # A release makes the cluster refuse the request that it names, if that has not arrived yet. It needs no lock for this.
+    # A release makes the cluster reject the named request if it arrives later. This works even though no lock is
+    # involved.
     refuse = Locks.give_back.part(place[0], sequence)
     is_written, remove = Maps.key_equals.part(*place, value), Maps.delete_key.part(*place)
     return Transactions.decide.encode(b"", conditions=[is_written], writes=[remove], otherwise=[refuse])
@@ -145,9 +151,9 @@ def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes
 
 class WatchCache:
     """
-    A copy of the keys under a prefix. A watch keeps it current.
+    A local copy of the keys under a prefix, which is kept up to date by a watch.
 
-    Invariant: once it is loaded, `items` are those that the prefix had at one revision.
+    Invariant: once the cache is loaded, `items` always matches the state of the prefix at a single revision.
     """
 
     def __init__(self, prefix: KeyPrefix) -> None:
@@ -157,17 +163,18 @@ class WatchCache:
         self.is_loaded = False
 
     def load_gen(self) -> OpGen[None]:
-        """Read all keys."""
+        """Load all keys under the prefix, and position the watch at the revision that was read."""
         revision, self.items = yield from self._prefix.read_gen()
         self.feed.move_to(revision)
         self.is_loaded = True
 
     def step_gen(self, until_ms: int = FOREVER_MS) -> OpGen[dict[str, bytes | None]]:
         """
-        Go on to the next revision that changes a key, and return its changes. After about a second: no changes.
+        Apply the next revision that changes a key, and return its changes. Return an empty dict after about a second
+        without any.
 
         Raises:
-            RevisionCompacted: The cluster no longer knows the next changes.
+            RevisionCompacted: The cluster has already discarded the next changes.
         """
         if not self.feed.found:
             yield from self.feed.poll_gen(until_ms)
@@ -182,15 +189,17 @@ class WatchCache:
                 self.items.pop(item, None)
             else:
                 changes[item] = self.items[item] = record[VALUE_AT:]
-            del found[0]  # last: after Ctrl-C the next call applies it again
+            del found[0]  # done last, so that the next call reapplies the change after Ctrl-C
         return changes
 
     def follow_gen(self, until_ms: int = FOREVER_MS, *, may_raise: bool = False) -> OpGen[None]:
         """
-        Load, or make one step. For loops that may miss revisions.
+        Advance the cache by one revision, or load it if it is new or has fallen too far behind.
+
+        Because reloading skips revisions, this is only suitable for callers that need just the latest state.
 
         Args:
-            may_raise: Raise NoQuorum if the cluster does not answer. Otherwise the caller's loop waits for it.
+            may_raise: Raise NoQuorum if the cluster does not respond, instead of pausing so that the caller can retry.
         """
         try:
             if not self.is_loaded:
@@ -209,7 +218,7 @@ class WatchCache:
 
 
 class _ObserverBase(FeedIteratorBase[T]):
-    """What `Observer` and `AsyncObserver` share. `show` makes the user's view of the items."""
+    """The base class of `Observer` and `AsyncObserver`. `show` converts the raw items into the state that the user sees."""
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         self._cache = WatchCache(prefix)
@@ -237,11 +246,17 @@ class _ObserverBase(FeedIteratorBase[T]):
 
 class Observer(_ObserverBase[T], FeedIterator[T]):
     """
-    The present state of a group or an election, and then each new one: `for state in observer`. For one thread at a time.
+    An iterator that yields the current state of a group or an election, and then each new state.
 
-    A slow loop skips states, but it gets the latest one, and never an older one. It raises NoQuorum as a `Watch` does, and
-    the next iteration goes on. It ends at `close()`, which any thread may call. It raises ClusterClosed when the cluster is
-    closed.
+    Get an observer from `Group.watch` or `Election.watch`::
+
+        for roster in cluster.group("workers").watch():
+            print(list(roster))
+
+    A slow consumer may skip intermediate states, but always receives the latest one and never goes back to an older
+    one. Like a `Watch`, the iterator raises NoQuorum during an outage and can be resumed afterwards. It raises
+    ClusterClosed when the cluster is closed. Only one thread at a time may iterate, but any thread may call `close()`
+    to stop the iteration.
 
     .. versionadded:: 0.1
     """
@@ -249,7 +264,7 @@ class Observer(_ObserverBase[T], FeedIterator[T]):
 
 class AsyncObserver(_ObserverBase[T], AsyncFeedIterator[T]):
     """
-    `Observer` for one task at a time: `async for state in observer`.
+    The asyncio version of `Observer`, for use with `async for`. Only one task at a time may iterate over it.
 
     .. versionadded:: 0.1
     """

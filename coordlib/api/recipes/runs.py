@@ -1,10 +1,11 @@
 """
-How the adapters for schedulers share their runs. See docs/internals/adr/0029-claiming-runs.md.
+The mechanism by which the scheduler adapters share runs between processes. See docs/internals/adr/0029-claiming-runs.md.
 
-A map has a record of the last run of each job. A process claims a run when it replaces this record by compare-and-set.
-If it then cannot deliver the run, it puts the old record back. This module knows no scheduler.
+A map stores a record of the last run of each job. A process claims a run by replacing that record with compare-and-set,
+and restores the old record if it then fails to deliver the run. This module is independent of any particular scheduler.
 
-Invariant: no run is claimed before its time, by the cluster's date. No wall clock of an application decides that.
+Invariant: no run is claimed before it is due according to the cluster's date. The application's wall clock plays no
+part.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ __all__ = ["OUTAGES", "RETRY_SECONDS", "RunRecord", "Runs"]
 log = logging.getLogger("coordlib")
 RETRY_SECONDS: Final = 1.0
 OUTAGES: Final = (NoQuorum, Overloaded, SessionExpired, IndeterminateError)
-"""Errors that are no fault of one job, and that pass."""
+"""Temporary errors that indicate a problem with the cluster rather than with a particular job."""
 AHEAD_MAX: Final = timedelta(minutes=1)
-"""After the date has gone back by up to this much, jobs wait for it. After a larger step they begin anew."""
+"""If the date steps back by up to this amount, jobs wait for it to catch up. A larger step resets their schedules."""
 
 
 class RunRecord(NamedTuple):
     """
-    The last run of a job, or the time from which its first run counts.
+    The time of a job's last run or, if it has not run yet, the time from which its first run is calculated.
 
     Disk: the text "<time in ISO 8601> <unique id> <note>". Only the time is required.
     """
@@ -56,7 +57,7 @@ class RunRecord(NamedTuple):
 
     @classmethod
     def new(cls, time: datetime, note: str = "") -> RunRecord:
-        """A record that equals no other. So a process can tell its own claim from another one for the same time."""
+        """Create a record with a unique id, so that a process can distinguish its own claim from others for the same time."""
         time = time.astimezone(UTC)
         text = f"{time.isoformat(timespec='microseconds')} {unique_name()} {note}".rstrip()
         return cls(time, note, encode_value(text))
@@ -75,7 +76,11 @@ class _Claim(NamedTuple):
 
 
 class Runs:
-    """The records of one schedule, for one thread. Methods raise the errors of a map, and are never part of a transaction."""
+    """
+    The run records of one schedule, stored in a replicated map.
+
+    This class is not thread-safe. Its methods raise the same errors as a map, and never take part in a transaction.
+    """
 
     def __init__(self, node: Node, name: str) -> None:
         self._name = name
@@ -86,19 +91,21 @@ class Runs:
         self._undelivered: list[_Claim] = []
 
     def now(self) -> datetime:
-        """The cluster's date, counted on from the last `read`."""
+        """Return the cluster's current date, extrapolated from the last `read` with the monotonic clock."""
         return datetime.fromtimestamp(time.monotonic() + self._offset_seconds, UTC)
 
     def read(self, jobs: Iterable[str] | None = None) -> dict[str, RunRecord]:
         """
-        The records of these jobs, or of all. It also gives back undelivered runs, and deletes records of a wrong date.
+        Return the run records of `jobs`, or of all jobs if it is None.
+
+        This also gives back undelivered runs, and deletes records that are dated too far in the future.
 
         Raises:
-            ConfigError: The map has other data.
+            ConfigError: The map contains values that are not run records.
         """
         self.give_back()
         records = self._fetch(jobs)
-        # After the records: a step of the date in between must not make them seem ahead.
+        # Read the date after the records, so that a clock step in between cannot make them appear to be in the future.
         (date_ms,) = self._node.run(ask_gen(self._node, RequestKind.QUERY, MemberRegistry.date.encode()))
         self._offset_seconds = date_ms / 1000 - time.monotonic()
         self._check_clock(time.time() - date_ms / 1000)
@@ -106,7 +113,7 @@ class Runs:
             if record.time > self.now() + AHEAD_MAX and self.replace(job, record, None):
                 del records[job]
                 message = (
-                    "the last run of %r is dated %s, but the cluster's date is %s: its schedule begins anew"
+                    "the last run of %r is dated %s, but the cluster's date is %s, so its schedule was reset"
                 )
                 log.warning(message, job, record.time, self.now(), extra={"event": "schedule.reset"})
         return records
@@ -115,7 +122,8 @@ class Runs:
         was_wrong, self._is_clock_wrong = self._is_clock_wrong, abs(ahead_seconds) > AHEAD_MAX.total_seconds()
         if self._is_clock_wrong and not was_wrong:
             message = (
-                "this host's clock differs from the cluster's date by %+.0f seconds: set the wrong one right"
+                "this host's clock differs from the cluster's date by %+.0f seconds: correct whichever "
+                "clock is wrong"
             )
             log.warning(message, ahead_seconds, extra={"event": "schedule.clock"})
 
@@ -130,13 +138,17 @@ class Runs:
             return {decode_key(key): RunRecord.decode(stored) for key, stored in items if stored is not None}
         except ValueError as error:
             raise ConfigError(
-                f"map {self._name!r} has a value that is no time of a run ({error}): give the scheduler a map of its own"
+                f"map {self._name!r} has a value that is not the time of a run ({error}): give the "
+                "scheduler a map of its own"
             ) from error
 
     def replace(
         self, job: str, old: RunRecord | None, new: RunRecord | None, ttl: float | None = None
     ) -> bool:
-        """Change the record without a run, if it is still `old`. Returns whether it was. None is no record."""
+        """
+        Replace the record of `job` with `new` if it is still `old`, and return True on success. None stands for no
+        record.
+        """
         stored = [None if record is None else record.stored for record in (old, new)]
         ttl_ms = None if new is None else encode_ttl(self._node, ttl)
         return self._node.run(
@@ -152,12 +164,13 @@ class Runs:
         ttl: float | None = None,
     ) -> bool:
         """
-        Call `deliver` if the run `new` is due and the job's record is still `last`. Returns whether it was called.
+        Claim the run `new` and call `deliver`, provided that the run is due and the job's record is still `last`.
 
-        If this raises, the run is given back: at once, or else by a later `read` or `give_back`.
+        Return True if `deliver` was called. If this method raises, the claim is undone, either immediately or by a
+        later call of `read` or `give_back`.
 
         Args:
-            ttl: For how many seconds the record is kept. None: for ever.
+            ttl: The number of seconds for which the record is kept, or None to keep it indefinitely.
         """
         claim = _Claim(job, last, new, ttl)
         try:
@@ -177,7 +190,7 @@ class Runs:
         return True
 
     def give_back(self) -> None:
-        """Undo the claims of this process that were not delivered."""
+        """Undo the claims that this process made for runs that it then failed to deliver."""
         for claim in self._undelivered.copy():
             present = self._fetch([claim.job]).get(claim.job)
             if present == claim.new:
