@@ -1,1 +1,1 @@
-"""Adapters to other libraries. Each module needs the extra of its name, for example `pip install coordlib[tooz]`."""
+"""Adapters for other libraries. Each module requires the extra of the same name, such as `pip install coordlib[tooz]`."""

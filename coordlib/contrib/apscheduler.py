@@ -1,8 +1,9 @@
 """
-APScheduler 3 in many processes: `BackgroundScheduler(executors={"default": OnceExecutor(cluster)})`.
+An APScheduler 3 executor that lets many processes share one schedule without running a job twice.
 
-Each scheduler submits every run, by its own clock. A thread of the executor claims the run when it is due at the cluster's
-date, and when the real executor can start it: see `Runs`. So the scheduler never waits for the cluster.
+Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run
+(see `Runs`) once it is due by the cluster's date and the underlying executor has capacity for it. The scheduler itself
+therefore never waits for the cluster.
 """
 
 from __future__ import annotations
@@ -36,34 +37,43 @@ __all__ = ["OnceExecutor"]
 
 log = logging.getLogger("coordlib")
 POLL_SECONDS: Final = 0.1
-GIVE_BACK_SECONDS: Final = 2.0  # for so long, a process is ready for a run that another one has claimed
-WAITING_MAX: Final = 10_000  # runs of one job; beyond that, the oldest is missed
-RECORD_KEPT: Final = timedelta(days=7)  # after the job's next run. So the ids of finished jobs do not pile up
+# How long we keep a run that another process claimed, in case it is given back.
+GIVE_BACK_SECONDS: Final = 2.0
+WAITING_MAX: Final = 10_000  # runs per job; beyond this, the oldest is reported as missed
+# Counted from the job's next run, so that records of finished jobs expire.
+RECORD_KEPT: Final = timedelta(days=7)
 
 
 @dataclass(eq=False)
 class _Run:
-    """A run that the scheduler has submitted. Instants are those of the monotonic clock."""
+    """A run of a job that the scheduler has submitted. `due_at`, `busy_since` and `lost_at` use the monotonic clock."""
 
     job: Job
     time: datetime
-    is_extra: bool  # asked for in this process, beside the runs of the trigger
-    grace_seconds: float  # what was left of `misfire_grace_time` at the submission
-    due_at: float  # the submission, or later if this host's clock is ahead
-    busy_since: float = math.inf  # since when the real executor has no room for it
-    lost_at: float = math.inf  # when it was first seen that another process has it
+    is_extra: bool  # requested in this process, in addition to the trigger's runs
+    grace_seconds: float  # what was left of `misfire_grace_time` on submission
+    due_at: float  # the time of submission, or later if this host's clock is ahead
+    busy_since: float = math.inf  # when the underlying executor first had no capacity for the run
+    lost_at: float = math.inf  # when we first saw that another process had claimed the run
 
 
 class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no types
     """
-    Runs each scheduled run of a job in at most one process. A job needs an `id`, the same in all processes.
+    An APScheduler executor that executes each scheduled run of a job in at most one process.
 
-    A run waits for the cluster for `request_timeout` beyond its `misfire_grace_time`. After that it is missed.
+    Give every job an explicit `id` that is the same in all processes::
+
+        scheduler = BackgroundScheduler(executors={"default": OnceExecutor(cluster)})
+        scheduler.add_job(send_report, "cron", hour=6, id="daily-report")
+        scheduler.start()
+
+    If the cluster is unavailable, a run waits for up to `request_timeout` beyond its `misfire_grace_time`, and is then
+    reported as missed.
 
     Args:
-        cluster: A `Cluster` or its import path. By default a client from the environment.
-        executor: Runs the jobs. By default the scheduler's usual one.
-        name: Of the map. Applications that share a cluster need different ones.
+        cluster: A `Cluster` or its import path. Defaults to a client that is configured from the environment.
+        executor: The executor that actually runs the jobs. Defaults to the scheduler's default executor.
+        name: The name of the map that records the runs. Applications that share a cluster need different names.
     """
 
     def __init__(
@@ -87,15 +97,18 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._extra_times: dict[str, datetime] = {}
         scheduler.add_listener(self._note_extra_run, EVENT_JOB_MODIFIED)
         self._submitted: queue.SimpleQueue[tuple[str, list[_Run]]] = queue.SimpleQueue()
-        self._waiting: dict[str, list[_Run]] = {}  # by job; only the thread uses it
+        self._waiting: dict[str, list[_Run]] = {}  # keyed by job; only used by the background thread
         self._stop_at = math.inf
         self._thread = threading.Thread(target=self._work, name="coordlib-apscheduler", daemon=True)
         self._thread.start()
 
     def shutdown(self, wait: bool = True) -> None:
-        """With `wait`, submitted runs get another second to start. The others are missed."""
+        """
+        Shut the executor down. If `wait` is true, pending runs get one more second to start before they count as
+        missed.
+        """
         self._scheduler.remove_listener(self._note_extra_run)
-        drains = wait and self._loop is None  # as with APScheduler's executor, an event loop does not wait
+        drains = wait and self._loop is None  # like APScheduler's own executor, never block an event loop
         self._stop_at = time.monotonic() + (RETRY_SECONDS if drains else 0)
         self._submitted.put(("", []))
         if drains:
@@ -123,7 +136,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._submitted.put((short(job.id), runs))
 
     def _note_extra_run(self, event: Any) -> None:
-        """`job.modify(next_run_time=now)` asks for a run that the trigger does not know."""
+        """
+        Remember a run that was requested with `job.modify(next_run_time=now)`, which is not part of the trigger's
+        schedule.
+        """
         job = self._scheduler.get_job(event.job_id, event.jobstore)
         if (
             job
@@ -133,7 +149,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         ):
             self._extra_times[job.id] = job.next_run_time
 
-    # -- the thread
+    # -- the background thread
 
     def _work(self) -> None:
         pause = math.inf
@@ -148,7 +164,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 self._miss(runs, run, "the scheduler has stopped")
 
     def _receive(self, timeout: float | None) -> None:
-        """Wait for a submission, and take all that are there."""
+        """Wait up to `timeout` seconds for a submission, then move all submitted runs to the waiting lists."""
         with suppress(queue.Empty):
             while True:
                 key, submitted = self._submitted.get(timeout=timeout)
@@ -156,11 +172,11 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                     runs = self._waiting.setdefault(key, [])
                     runs.append(run)
                     if len(runs) > WAITING_MAX:
-                        self._miss(runs, runs[0], "too many runs of the job wait")
+                        self._miss(runs, runs[0], "too many runs of the job are waiting")
                 timeout = 0
 
     def _look(self) -> float:
-        """Start or drop the runs that need not wait any longer. Returns the seconds until one of the others may start."""
+        """Start or drop each waiting run that can be decided now, and return the number of seconds until the next check."""
         waiting = self._waiting
         try:
             records = self._runs.read(waiting) if waiting else {}
@@ -209,7 +225,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         return time.monotonic() > run.due_at + run.grace_seconds + self._wait_seconds
 
     def _is_busy(self, job: Job) -> bool:
-        """Whether the real executor would refuse a run of the job, or leave it in a queue."""
+        """Return True if the underlying executor would reject or queue a run of `job` instead of starting it."""
         running = self._executor._instances.copy()
         workers = getattr(getattr(self._executor, "_pool", None), "_max_workers", math.inf)
         return bool(running.get(job.id, 0) >= job.max_instances or sum(running.values()) >= workers)
@@ -224,7 +240,11 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         return self._runs.claim(key, last, RunRecord.new(latest), deliver, kept.total_seconds())
 
     def _call_in_loop(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
-        """Call it in the scheduler's event loop, and wait. If this raises, it was not called, or has raised."""
+        """
+        Call `function` in the scheduler's event loop, and wait for it to return.
+
+        If this raises, then `function` either was never called or raised the exception itself.
+        """
         result: futures.Future[object] = futures.Future()
 
         def call() -> None:
@@ -241,7 +261,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         result.result()
 
     def _miss(self, runs: list[_Run], run: _Run, why: str) -> None:
-        """Drop a run, and report it as APScheduler does, unless another process has it."""
+        """Drop a run, and report it as missed in the same way as APScheduler, unless another process has claimed it."""
         runs.remove(run)
         if run.lost_at == math.inf:
             job = run.job
@@ -255,7 +275,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
 
 def _without_grace_time(job: Job) -> Job:
-    """A copy that no executor drops for being late: nobody else would run it. `copy` refuses jobs that cannot be pickled."""
+    """
+    Return a copy of `job` without a misfire grace time.
+
+    Once we have claimed a run, no other process will execute it, so the executor must not drop it for being late. We
+    cannot use `copy`, because it rejects jobs that cannot be pickled.
+    """
     patient = Job.__new__(Job)
     for name in set(Job.__slots__) - {"__weakref__"}:
         setattr(patient, name, getattr(job, name))
@@ -264,7 +289,12 @@ def _without_grace_time(job: Job) -> Job:
 
 
 def _follows(run: _Run, last: datetime) -> bool:
-    """Whether it is a later run than `last`. With an interval or a jitter, each process has its own time for a run."""
+    """
+    Return True if `run` comes after the run that was recorded at `last`, rather than being the same run.
+
+    Comparing the times is not enough, because an interval or jitter gives each process a different time for the same
+    run.
+    """
     if run.is_extra:
         return run.time > last
     trigger, local = _without_jitter(run.job.trigger), last.astimezone(run.time.tzinfo)

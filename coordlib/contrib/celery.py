@@ -1,8 +1,8 @@
 """
-Celery beat on many hosts: `celery beat --scheduler coordlib.contrib.celery:Scheduler`.
+A Celery beat scheduler that can run on several hosts at once without sending a task twice.
 
-Each beat asks Celery's schedules what is due at the cluster's date, and claims these runs: see `Runs`. There is no leader, so
-the death of a beat delays nothing.
+Each beat process evaluates Celery's schedules against the cluster's date, and claims the runs that are due (see
+`Runs`). There is no leader, so the failure of one beat process causes no delay.
 """
 
 from __future__ import annotations
@@ -23,38 +23,45 @@ from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 __all__ = ["Scheduler"]
 
 log = logging.getLogger("coordlib")
-BACKOFF_SECONDS_MAX: Final = 30.0  # as between Celery's attempts to connect
+BACKOFF_SECONDS_MAX: Final = 30.0  # the same as between Celery's connection attempts
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     """
-    Sends each run of `beat_schedule` from one beat, however many there are. A run that cannot be sent stays due.
+    A Celery beat scheduler that sends each run of `beat_schedule` from only one of any number of beat processes.
 
-    Settings of the Celery app: `coordlib_cluster` is the import path of a `Cluster`, by default a client from the environment.
-    `coordlib_beat_map` is the name of the map, by default "celery-beat". Apps that share a cluster need different ones.
+    Select it with `celery beat --scheduler coordlib.contrib.celery:Scheduler`, or in the app's settings::
+
+        app.conf.beat_scheduler = "coordlib.contrib.celery:Scheduler"
+        app.conf.coordlib_cluster = "shop.coordination:cluster"
+
+    A run that cannot be sent remains due. The setting `coordlib_cluster` is the import path of a `Cluster`, and
+    defaults to a client that is configured from the environment. `coordlib_beat_map` names the map that records the
+    runs, and defaults to "celery-beat". Apps that share a cluster need different maps.
     """
 
-    max_interval = 5  # seconds until a beat sees a run that another one has given back
+    max_interval = 5  # the longest time, in seconds, before we notice a run that another beat has given back
     _announced: list[str] | None = None  # the entries with which this beat has joined its group
 
     def setup_schedule(self) -> None:
         settings = self.app.conf
         self.merge_inplace(settings.beat_schedule)
-        self.install_default_entries(self.schedule)  # afterwards: the merge would drop them
+        self.install_default_entries(self.schedule)  # must come after the merge, which would drop them
         cluster = cluster_of(settings.get("coordlib_cluster"))
         name = settings.get("coordlib_beat_map", "celery-beat")
         self._runs = Runs(cluster._node, name)
         self._beats = cluster.group(short(f"coordlib.beats.{name}"))
         self._zone = str(self.app.timezone).replace(" ", "_")
         self._note = f"{self._zone} {self.app.main}"
-        # Entry -> the monotonic time from which its first run counts, if it has no record. None: it has had a record.
+        # For each entry without a record, the monotonic time from which its first run is calculated. None once it has
+        # had one.
         self._starts: dict[str, float | None] = {}
         self._backoffs: dict[str, tuple[float, float]] = {}  # entry -> next attempt, and the pause before it
 
     def tick(self) -> float:
-        """Send the tasks that are due. Returns the seconds until the next look."""
+        """Send the tasks that are due, and return the number of seconds until the next tick."""
         for name in self.schedule.keys() - self._starts:
-            entry = self.schedule[name]  # its `last_run_at` is given, or else the time when it was made
+            entry = self.schedule[name]  # `last_run_at` is either explicit or the entry's creation time
             age = maybe_make_aware(entry.default_now()) - maybe_make_aware(entry.last_run_at)
             self._starts[name] = time.monotonic() - age.total_seconds()
         try:
@@ -70,7 +77,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return float(min([self.max_interval, *pauses]))
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
-        """As Celery's, but a failure is raised. The next run is claimed only with a new connection to the broker."""
+        """
+        Send the task of `entry`. Unlike Celery's implementation, this raises if the task cannot be sent.
+
+        A failure also discards the broker connection, so that the next run is only claimed after reconnecting.
+        """
         beat.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         try:
             self.apply_async(entry, producer=producer, advance=False)
@@ -84,18 +95,22 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def close(self) -> None:
         if self._announced is not None:
             self._announced = None
-            with suppress(CoordError):  # the membership ends with the session
+            with suppress(CoordError):  # the membership expires with the session anyway
                 self._beats.leave()
                 self._runs.give_back()
         super().close()
 
     def _ensure_connected(self) -> Any:
-        """Try each URL of the broker once. Celery's own method blocks `tick` for most of an hour."""
+        """Connect to the broker, trying each URL once. Celery's implementation can block `tick` for almost an hour."""
         retries = max(0, len(self.connection.alt) - 1)
         return self.connection.ensure_connection(max_retries=retries, interval_start=0, interval_step=0)
 
     def _forget_removed(self, records: dict[str, RunRecord]) -> None:
-        """Delete the records of this app's entries that no running beat has. During a deploy, beats differ."""
+        """
+        Delete the records of this app's entries that are not in the schedule of any running beat process.
+
+        We check all beat processes because their schedules can differ during a deployment.
+        """
         others = records.keys() - self.schedule
         removed = {name for name in others if records[name].note.partition(" ")[2] == str(self.app.main)}
         if removed:
@@ -103,7 +118,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._runs.replace(name, records[name], None)
 
     def _try(self, entry: Any, record: RunRecord | None) -> float:
-        """Look at one entry, and back off if it fails. Returns the seconds until its next look."""
+        """Send the task of `entry` if it is due, backing off after a failure. Return the seconds until its next check."""
         attempt, pause = self._backoffs.get(entry.name, (0.0, 0.0))
         if (left := attempt - time.monotonic()) > 0:
             return left
@@ -123,7 +138,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _send_if_due(self, entry: Any, record: RunRecord | None) -> float:
         runs, start = self._runs, self._starts[entry.name]
         if start is not None and record and record.note.partition(" ")[0] not in (self._zone, ""):
-            # As Celery does when it starts with another time zone.
+            # Reset the schedule, as Celery does when it starts with a different time zone.
             if not runs.replace(entry.name, record, None):
                 return 0
             record = None
@@ -139,15 +154,20 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         is_due, seconds = self._is_due(entry, record.time)
         left = seconds - (runs.now() - record.time).total_seconds()
         if is_due and not is_new and left > 0 and self._is_due(entry, None)[0]:
-            return left  # a schedule that ignores the last run: Celery asks it again only after its pause
+            # This schedule ignores the last run, so Celery would only evaluate it after its pause.
+            return left
         if is_due:
-            producer = self.producer  # first: without a broker, this raises
+            producer = self.producer  # connect before claiming, because this raises without a broker
             new = RunRecord.new(runs.now(), self._note)
             runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))
         return seconds
 
     def _is_due(self, entry: Any, last_run: datetime | None) -> tuple[bool, float]:
-        """Ask the entry's schedule, with the cluster's date as its clock. None: the last run is now."""
+        """
+        Return whether `entry` is due by the cluster's date, and the number of seconds until it should be checked again.
+
+        If `last_run` is None, the entry is treated as if it had just run.
+        """
         schedule, now = entry.schedule, self._runs.now()
         zone = entry.default_now().tzinfo or UTC
         entry.last_run_at = (last_run or now).astimezone(zone)

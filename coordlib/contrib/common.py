@@ -18,9 +18,10 @@ NAME_SIZE_BYTES_MAX: Final = 200  # leaves room for a prefix
 
 def cluster_of(setting: Cluster | str | None) -> Cluster:
     """
-    The cluster of an adapter: a handle, or its import path ("shop.coordination:cluster").
+    Resolve an adapter's cluster setting, which is a `Cluster` or an import path such as "shop.coordination:cluster".
 
-    None: a client as `coordlib.connect()` makes it from the environment. All adapters of a process share it.
+    If the setting is None, return a client that is configured from the environment, as by `coordlib.connect()`. All
+    adapters in the process share that client.
     """
     try:
         found = resolve_name(setting) if isinstance(setting, str) else setting or _client()
@@ -46,6 +47,6 @@ def fail_request(error: Exception) -> None:
 
 
 def short(name: str) -> str:
-    """The name itself, or its beginning and a hash if it is too long for a lock."""
+    """Return `name`, or an abbreviation that ends in its hash if it is too long to be used in a lock name."""
     data = name.encode()
     return name if len(data) <= NAME_SIZE_BYTES_MAX else f"{name[:32]}#{sha256(data).hexdigest()}"

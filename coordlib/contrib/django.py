@@ -1,4 +1,4 @@
-"""Django: locks, ids, and transactions over HTTP, on the cluster that the setting `COORDLIB_HANDLE` names."""
+"""Django integration: locks, ids and transactions over HTTP, using the cluster in the setting `COORDLIB_HANDLE`."""
 
 from __future__ import annotations
 
@@ -35,12 +35,13 @@ def _cluster() -> Cluster:
 
 def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
     """
-    The default of a field, which mints from the ids `name`. Migrations have this in place of `cluster.ids(name).mint`.
+    Return a callable for a field's `default` that mints ids from the generator `name`.
 
-    It looks for the cluster only when it mints.
+    Migrations refer to this function in place of `cluster.ids(name).mint`. The cluster is not looked up until an id is
+    needed.
 
     Args:
-        layout_fields: The arguments of a `Layout`, if it is not the default one.
+        layout_fields: The arguments of the generator's `Layout`, if it is not the default layout.
     """
     layout = Layout(**layout_fields) if layout_fields else DEFAULT
 
@@ -52,7 +53,7 @@ def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
 
 
 class _DjangoLock(Lock):
-    """A lock that refuses to be acquired inside `atomic()`."""
+    """A lock that raises UsageError if it is acquired inside Django's `atomic()` block."""
 
     def __init__(self, cluster: Cluster, name: str, options: dict[str, Any]) -> None:
         super().__init__(lock_spec(cluster._node, name, 1, **options))
@@ -75,33 +76,40 @@ class _DjangoLock(Lock):
 
 def lock(name: str, **options: Any) -> Lock:
     """
-    Return the lock with this name: `with lock("report")`. The options are those of `Cluster.lock`.
+    Return the distributed lock called `name`. The options are those of `Cluster.lock`.
 
-    The setting `COORDLIB_HANDLE` is a `Cluster` or its import path. The default is a client from the environment.
+    Acquire the lock outside the database transaction::
 
-    Acquiring the lock inside `atomic()` raises `UsageError`, because it would pass on before the commit. That includes the
-    block of `ATOMIC_REQUESTS`, but not coordlib's own transactions or the blocks of `TestCase`.
+        with lock("report"), transaction.atomic():
+            build_report()
+
+    Acquiring it inside `atomic()` raises `UsageError`, because the lock would be released before the commit. This also
+    applies to `ATOMIC_REQUESTS`, but not to coordlib's own transactions or to those of `TestCase`.
+
+    The cluster comes from the setting `COORDLIB_HANDLE`, which is a `Cluster` or its import path, and defaults to a
+    client that is configured from the environment.
 
     Raises:
-        ConfigError: The setting names no `Cluster`.
+        ConfigError: The setting does not refer to a `Cluster`.
     """
     return _DjangoLock(_cluster(), name, options)
 
 
 def register_databases() -> None:
     """
-    Let the ORM take part in the transactions of this process. The middleware calls this. Idempotent.
+    Register Django's databases as resources, so that the ORM takes part in this process's distributed transactions.
 
-    The setting `COORDLIB_DATABASES` maps aliases to options of `Django`. The default is every alias of `DATABASES`.
+    The middleware calls this automatically, and calling it again is harmless. The setting `COORDLIB_DATABASES` maps
+    database aliases to options for the `Django` resource, and defaults to every alias in `DATABASES`.
 
     Raises:
-        ConfigError: The setting is wrong.
+        ConfigError: The setting is invalid.
     """
     cluster = _cluster()
     databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
     if not isinstance(databases, dict) or not all(isinstance(each, dict) for each in databases.values()):
         raise ConfigError(
-            f'COORDLIB_DATABASES is a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
+            f'COORDLIB_DATABASES must be a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
         )
     for alias in databases.keys() - aliases_of(cluster._find_transaction):
         cluster.resource(Django(alias=alias, **databases[alias]))
@@ -109,10 +117,17 @@ def register_databases() -> None:
 
 class TransactionMiddleware:
     """
-    Run each request that carries a transaction inside of it. Put it first in `MIDDLEWARE`, so that every response has a vote.
+    Django middleware that runs a request inside the distributed transaction named in its headers, if there is one.
 
-    The ORM takes part: see `register_databases`. The view's part ends when it has returned its response. A streamed body is
-    read after that, outside of it.
+    List it first, so that every response carries a vote::
+
+        MIDDLEWARE = [
+            "coordlib.contrib.django.TransactionMiddleware",
+            "django.middleware.common.CommonMiddleware",
+        ]
+
+    The ORM takes part in the transaction (see `register_databases`). The view's branch is finished when it returns its
+    response, so a streaming body is produced outside the transaction.
 
     .. versionadded:: 0.1
     """
@@ -128,13 +143,13 @@ class TransactionMiddleware:
         register_databases()
         wrap_views(_report_exceptions)
         got_request_exception.connect(_report_unhandled)
-        self._cluster.is_ready()  # starts it: branches of a dead worker must not wait for the next transaction
+        self._cluster.is_ready()  # start now, so that a dead worker's branches are recovered without delay
 
     def __call__(self, request: Any) -> Any:
         if ENVIRON_KEY not in request.META:
             return self._get_response(request)
         if self._is_async:
-            # Django's connections belong to the thread of the request, so the vote is made there.
+            # Django's connections belong to the request's thread, so we have to vote in that thread.
             return sync_to_async(self._serve)(request, async_to_sync(self._get_response))
         return self._serve(request, self._get_response)
 
@@ -155,12 +170,16 @@ class TransactionMiddleware:
         return response
 
     def process_exception(self, request: Any, exception: Exception) -> None:
-        """Count an exception from rendering a template response, which happens after the view has returned."""
+        """Fail the transaction if rendering a template response raises, which happens after the view has returned."""
         fail_request(exception)
 
 
 def _report_exceptions(view: View, atomic_aliases: list[str]) -> View:
-    """Count the view's exception for the vote. Our `process_exception` is skipped if another middleware answers first."""
+    """
+    Wrap `view` so that an exception from it fails the request's transaction.
+
+    We cannot rely on `process_exception`, because Django skips it if another middleware handles the exception first.
+    """
     if innermost_scope() is None:
         return view
 
@@ -187,6 +206,6 @@ def _reporting() -> Iterator[None]:
 
 
 def _report_unhandled(**_: object) -> None:
-    """Count an exception from a middleware, which `handler500` may answer with any status."""
+    """Fail the request's transaction when a middleware raises, because `handler500` may respond with any status code."""
     if isinstance(error := sys.exception(), Exception):
         fail_request(error)

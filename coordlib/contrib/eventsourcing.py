@@ -4,10 +4,11 @@ A persistence module for the `eventsourcing` library. Its settings are::
     PERSISTENCE_MODULE=coordlib.contrib.eventsourcing
     CLUSTER_TOPIC=shop.settings:cluster  # optional: see `cluster_of`
 
-Disk: an aggregate is the stream "<application>.events-<id>", and has its snapshots in "<application>.snapshots-<id>". The type
-of an event is its topic, and its position is its notification id. Tracking records are in the map "coordlib.tracking".
+Disk: an aggregate is stored in the stream "<application>.events-<id>", and its snapshots in
+"<application>.snapshots-<id>". An event's topic is stored as its type, and its position serves as its notification id.
+Tracking records are stored in the map "coordlib.tracking".
 
-Invariant: the library's versions rise within a stream. They may begin with any number, and may have gaps.
+Invariant: the library's version numbers increase within a stream. They may start at any number, and may have gaps.
 """
 
 from __future__ import annotations
@@ -34,16 +35,20 @@ T = TypeVar("T")
 
 @contextmanager
 def _translated() -> Iterator[None]:
-    """Raise the library's errors. After an OperationalError a write may have happened: its `__cause__` tells."""
+    """
+    Translate coordlib's errors into those of the `eventsourcing` library.
+
+    After an OperationalError, check its `__cause__` to find out whether a write may have taken effect.
+    """
     try:
         yield
     except coordlib.VersionConflict as error:
         raise IntegrityError(str(error)) from error
     except coordlib.RevisionCompacted as error:
-        text = f"keep_events has dropped events ({error}): let the cluster keep all"
+        text = f"keep_events has dropped events ({error}): configure the cluster to keep all events"
         raise persistence.DataError(str(error) if error.is_lost else text) from error
     except coordlib.TransactionConflict:
-        raise  # the caller's own transaction needs it to run again
+        raise  # the caller's own transaction must see this in order to retry
     except coordlib.UsageError as error:
         raise persistence.ProgrammingError(str(error)) from error
     except coordlib.CoordError as error:
@@ -64,8 +69,10 @@ def _newest(stream: coordlib.Stream) -> coordlib.Event | None:
 
 class _Recorder:
     """
+    The base class of the recorders.
+
     Args:
-        name: Recorders with the same name have the same records.
+        name: The prefix of the recorder's streams and keys. Recorders with the same name share their records.
     """
 
     def __init__(self, cluster: coordlib.Cluster, name: str) -> None:
@@ -74,10 +81,10 @@ class _Recorder:
 
     def _atomically(self, work: Callable[[], T]) -> T:
         """
-        Do the work in a transaction.
+        Call `work` in a transaction, retrying on conflicts, and return its result.
 
-        After a conflict, the next run nearly always raises IntegrityError. So it begins at once: among many writers, the wait
-        for a turn could use up its time.
+        The first retry starts immediately, because it nearly always raises IntegrityError, and with many writers it
+        could time out while waiting for its turn.
         """
         try:
             with self.cluster.transaction():
@@ -88,10 +95,11 @@ class _Recorder:
 
 class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
     """
-    Keeps the events or the snapshots of aggregates.
+    A recorder that stores the events or snapshots of each aggregate in a stream.
 
     Args:
-        skips_older: Leave out a record that is older than the newest one, instead of refusing it. For snapshots.
+        skips_older: Silently skip a record that is older than the newest one, instead of rejecting it. Used for
+            snapshots.
     """
 
     def __init__(self, cluster: coordlib.Cluster, name: str, *, skips_older: bool = False) -> None:
@@ -107,13 +115,13 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
     @_translated()
     def _insert(self, events: Sequence[StoredEvent], tracking: Tracking | None) -> dict[str, range]:
-        """Store all or nothing. Returns the versions that each aggregate's events have in its stream."""
+        """Store `events` and `tracking` atomically, and return the stream versions assigned to each aggregate's events."""
         by_id: dict[str, list[StoredEvent]] = {}
         for event in events:
             by_id.setdefault(str(event.originator_id), []).append(event)
 
         def insert() -> dict[str, range]:
-            # Check everything before the first write: the caller's transaction may go on after an error.
+            # Check everything before the first write, because the caller's transaction may continue after an error.
             ends = {id: self._check(id, own) for id, own in by_id.items()}
             if tracking is not None and isinstance(self, TrackingRecorder):
                 self.insert_tracking(tracking)
@@ -122,7 +130,12 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         return self._atomically(insert)
 
     def _check(self, id: str, events: list[StoredEvent]) -> int | None:
-        """The version of the stream, if these events can follow it. None: leave them out."""
+        """
+        Check that `events` can be appended to the aggregate's stream, and return the stream's current version.
+
+        Return None if they are outdated snapshots that should be skipped, and raise IntegrityError on a version
+        conflict.
+        """
         newest = _newest(self._stream(id))
         versions = [event.originator_version for event in events]
         if newest is not None:
@@ -159,7 +172,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
                 return []
             after = max(
                 0, newest.version - (_version(newest) - gt)
-            )  # no more events can have a greater version
+            )  # only events after this point can have a version above `gt`
         events = stream.read(after=after, backward=desc, limit=limit if gt is lte is None else None)
         if not desc:
             events = takewhile(lambda event: lte is None or _version(event) <= lte, events)
@@ -170,16 +183,16 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
 
 class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
-    """Also returns the events of all aggregates of an application, in order."""
+    """An aggregate recorder that can also return the events of all of an application's aggregates in order."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
-        """Returns the notification ids. None: they are not known, as in a transaction before its commit."""
+        """Store the events and return their notification ids, or None if these are unknown, as they are before a commit."""
         positions = {}
         for id, versions in self._insert(stored_events, kwargs.get("tracking")).items():
             try:
                 first = next(self._stream(id).read(after=versions[0] - 1, limit=1), None)
             except (coordlib.NoQuorum, coordlib.Overloaded, coordlib.RevisionCompacted):
-                return None  # the events are stored, and an error would deny that
+                return None  # the events were stored, so raising would mislead the caller
             if first is None or not first.position:
                 return None
             positions[id] = iter(range(first.position, first.position + len(versions)))
@@ -227,9 +240,10 @@ class _Subscription(persistence.Subscription[ApplicationRecorder]):
 
 class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
     """
-    Keeps how far the notifications of other applications were processed.
+    A recorder that tracks how far the notifications of other applications have been processed.
 
-    A subclass can keep a view in maps: change them, and call `insert_tracking`, in one `self.cluster.transaction()`.
+    To maintain a view in maps, a subclass should update the maps and call `insert_tracking` within a single
+    `self.cluster.transaction()`.
     """
 
     @property
@@ -237,7 +251,7 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
         name = "coordlib.tracking"
         return coordlib.Map(
             stream_shard(self.cluster._node, name), name
-        )  # it changes together with the streams
+        )  # on the streams' shard, because it is updated together with them
 
     @_translated()
     def insert_tracking(self, tracking: Tracking) -> None:
@@ -258,12 +272,12 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
 
 
 class ProcessRecorder(TrackingRecorder, ApplicationRecorder, persistence.ProcessRecorder):
-    """Stores events together with a tracking record."""
+    """A recorder that stores events and a tracking record in a single transaction."""
 
 
 class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
     """
-    Makes the recorders of an application. It neither starts nor closes the cluster.
+    The infrastructure factory that creates an application's recorders. It neither starts nor closes the cluster.
 
     .. versionadded:: 0.1
     """

@@ -1,4 +1,4 @@
-"""Make the exceptions that Flask's error handlers answer count for the vote. `WSGIMiddleware` sets this up."""
+"""Flask support for `WSGIMiddleware`, which makes an exception fail the transaction even if an error handler catches it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["watch_error_handlers"]
 
 
 def watch_error_handlers() -> None:
-    """Watch every Flask application of this process. Calling it again does nothing."""
+    """Make exceptions in any Flask application of this process fail the request's transaction. This is idempotent."""
     request_started.connect(_watch)
     got_request_exception.connect(_report)
 

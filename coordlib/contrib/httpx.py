@@ -1,4 +1,4 @@
-"""httpx: transports that send the current transaction to the listed origins. See docs/guide/web-services.md."""
+"""Transports for httpx that propagate the current transaction to the listed origins. See docs/guide/web-services.md."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ __all__ = ["AsyncTransport", "Transport"]
 
 
 def _outgoing(request: httpx.Request, call: ExportedCall | None) -> httpx.Request:
-    """A copy with the header of this call, or with none. httpx makes a redirect from the original, which stays as it is."""
+    """
+    Return `request` with the transaction header for `call`, or with no such header if `call` is None.
+
+    Changes are made to a copy, because httpx builds redirects from the original request.
+    """
     if call is None and HEADER not in request.headers:
         return request
     request = httpx.Request(
@@ -39,16 +43,25 @@ def _outgoing(request: httpx.Request, call: ExportedCall | None) -> httpx.Reques
 
 class Transport(httpx.BaseTransport):
     """
-    For `httpx.Client(transport=Transport(["http://inventory:8000"]))`.
+    An httpx transport that propagates the current transaction to other services.
 
-    Inside of a transaction, a request to one of `origins` takes part in it. Any other request carries nothing, also after a
-    redirect. A request raises as `ExportedCall.receive` does. If it gets no response, the transaction aborts.
+    List the origins of the services that should take part::
+
+        client = httpx.Client(transport=Transport(["http://inventory:8000"]))
+
+        with cluster.transaction():
+            client.post("http://inventory:8000/reserve", json={"sku": "A-1"})
+
+    Inside a transaction, requests to one of `origins` take part in it. Other requests, including redirects to other
+    origins, are sent without the transaction header. A request raises the same errors as `ExportedCall.receive`. If it
+    gets no response, the transaction aborts.
 
     Args:
-        transport: Sends the requests; by default `httpx.HTTPTransport()`. Options for TLS, proxies and limits go there.
+        transport: The transport that actually sends the requests, by default `httpx.HTTPTransport()`. Configure TLS,
+            proxies and connection limits there.
 
     Raises:
-        ConfigError: An origin is not like the one above.
+        ConfigError: An origin is not of the form "http://host:port".
 
     .. versionadded:: 0.1
     """
@@ -77,7 +90,7 @@ class Transport(httpx.BaseTransport):
 
 class AsyncTransport(httpx.AsyncBaseTransport):
     """
-    `Transport` for `httpx.AsyncClient`. A request that is cancelled aborts the transaction.
+    The version of `Transport` for `httpx.AsyncClient`. Cancelling a request aborts the transaction.
 
     .. versionadded:: 0.1
     """

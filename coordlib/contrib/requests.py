@@ -1,4 +1,4 @@
-"""requests: an adapter that sends the current transaction to the listed origins. See docs/guide/web-services.md."""
+"""An adapter for requests that propagates the current transaction to the listed origins. See docs/guide/web-services.md."""
 
 from __future__ import annotations
 
@@ -17,15 +17,22 @@ __all__ = ["Adapter"]
 
 class Adapter(HTTPAdapter):
     """
-    For `session.mount("http://", Adapter(["http://inventory:8000"]))`. It behaves like `coordlib.contrib.httpx.Transport`.
+    A transport adapter for requests that propagates the current transaction to other services.
+
+    Mount it on a session, and list the origins of the services that should take part::
+
+        session = requests.Session()
+        session.mount("http://", Adapter(["http://inventory:8000"]))
+
+    It behaves like `coordlib.contrib.httpx.Transport`.
 
     Args:
-        options: For `HTTPAdapter`.
+        options: Keyword arguments for `HTTPAdapter`.
 
     .. versionadded:: 0.1
     """
 
-    __attrs__ = [*HTTPAdapter.__attrs__, "_origins"]  # what pickle keeps
+    __attrs__ = [*HTTPAdapter.__attrs__, "_origins"]  # the attributes that are pickled
 
     def __init__(self, origins: str | Iterable[str], **options: Any) -> None:
         self._origins = Origins(origins)
@@ -40,7 +47,7 @@ class Adapter(HTTPAdapter):
         **options: Any,
     ) -> requests.Response:
         call = self._origins.export(request.method or "", request.url or "")
-        request = request.copy()  # requests makes a redirect from the original
+        request = request.copy()  # requests builds redirects from the original
         request.headers.pop(HEADER, None)
         if call is None:
             return super().send(request, stream, timeout, *args, **options)
@@ -58,7 +65,7 @@ class Adapter(HTTPAdapter):
 
 
 def _at_most(timeout: Any, seconds: float) -> Any:
-    """Limit a timeout of requests: None, a number, a pair of these, or a `urllib3.Timeout`."""
+    """Cap a requests timeout at `seconds`. The timeout may be None, a number, a pair of these, or a `urllib3.Timeout`."""
     if hasattr(timeout, "clone"):
         timeout = timeout.clone()
         timeout.total = _at_most(timeout.total, seconds)

@@ -1,4 +1,4 @@
-"""What `ASGIMiddleware` does in addition for Starlette and FastAPI: it watches their exception handlers, and adds threads."""
+"""Starlette and FastAPI support for `ASGIMiddleware`, which hooks into their exception handlers and adds worker threads."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ __all__ = ["extra_thread", "watch_exception_handlers"]
 @contextmanager
 def extra_thread() -> Iterator[None]:
     """
-    Let the application use one more thread while it serves a request that is part of a transaction.
+    Add one thread to the application's thread pool while it serves a request that is part of a transaction.
 
-    Such a request keeps its connection until its response starts, and FastAPI needs a thread to validate that response. With a
-    fixed number of threads, a burst would leave all of them waiting for the connections of requests that wait for a thread.
+    Such a request holds its database connection until the response starts, and FastAPI needs a thread to validate the
+    response. With a fixed pool, a burst of requests could deadlock, with every thread waiting for a connection that is
+    held by a request that is waiting for a thread.
     """
     limiter = current_default_thread_limiter()
     limiter.total_tokens += 1
@@ -38,7 +39,7 @@ def extra_thread() -> Iterator[None]:
 
 
 def watch_exception_handlers(app: object) -> None:
-    """Make the exceptions that handlers answer count for the vote, in `app` and in the applications that are mounted in it."""
+    """Wrap the exception handlers of `app` and its mounted applications, so that handled exceptions fail the transaction."""
     for layer in _layers(app):
         if isinstance(layer, Starlette):
             _watch(layer)
@@ -68,7 +69,7 @@ def _watch(app: Starlette) -> None:
 
 
 def _layers(app: object) -> Iterator[object]:
-    """Yield an ASGI application and those that it wraps. By convention, a middleware or a route keeps the next one in `app`."""
+    """Yield an ASGI application and each layer that it wraps, by following the conventional `app` attribute."""
     while app is not None:
         yield app
         app = getattr(app, "app", None)

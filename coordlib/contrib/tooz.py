@@ -1,7 +1,8 @@
 """
-A tooz driver: `get_coordinator("coordlib://10.0.0.1:7400,10.0.0.2:7400/shop", b"worker-1")`.
+A driver for OpenStack's tooz library: `get_coordinator("coordlib://10.0.0.1:7400,10.0.0.2:7400/shop", b"worker-1")`.
 
-A group of tooz is a `Group`, an `Election`, and a key that says that it was created. A lock orders its joins and its deletion.
+A tooz group consists of a `Group`, an `Election`, and a map key that records that the group was created. A lock
+serialises joins with the deletion of the group.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ T = TypeVar("T")
 
 @contextmanager
 def _translated() -> Iterator[None]:
-    """Raise the errors of tooz instead of ours."""
+    """Translate coordlib's errors into those of tooz."""
     try:
         yield
     except (coordlib.StartError, coordlib.NoQuorum, coordlib.SessionExpired) as error:
@@ -41,7 +42,7 @@ def _translated() -> Iterator[None]:
 def _in_background(
     method: Callable[Concatenate[Driver, P], T],
 ) -> Callable[Concatenate[Driver, P], CoordAsyncResult[T]]:
-    """Run a method on the driver's one thread, in the order of the calls."""
+    """Decorate a driver method so that it returns a tooz future. Calls run in order on the driver's single worker thread."""
 
     @wraps(method)
     def submit(driver: Driver, /, *args: P.args, **kwargs: P.kwargs) -> CoordAsyncResult[T]:
@@ -52,7 +53,7 @@ def _in_background(
 
 
 def _text(name: bytes | str) -> str:
-    """A name of tooz as a str. `_bytes` is the inverse."""
+    """Convert a tooz name to a str. `_bytes` is the inverse."""
     return utils.to_binary(name, "utf-8").decode("latin-1")
 
 
@@ -65,7 +66,11 @@ def _name(kind: str, name: bytes) -> str:
 
 
 class ToozLock(locking.Lock):
-    """An exclusive or shared lock. `break_()` passes it on at once, and the old holder learns of that at its `release()`."""
+    """
+    A tooz lock, which can be acquired in exclusive or shared mode.
+
+    `break_()` frees the lock immediately, and the previous holder finds out when its `release()` returns False.
+    """
 
     def __init__(self, driver: Driver, name: bytes) -> None:
         super().__init__(name)
@@ -78,7 +83,7 @@ class ToozLock(locking.Lock):
 
     @property
     def grant(self) -> coordlib.Grant | None:
-        """The latest grant, with its fencing token."""
+        """The most recent grant of this lock, which carries the fencing token, or None if the lock is not held."""
         return next((handle.grant for handle in self._held[-1:]), None)
 
     @_translated()
@@ -111,16 +116,23 @@ class ToozLock(locking.Lock):
 
 class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.CoordinationDriverWithExecutor):
     """
-    A client of the cluster in the URL. The environment has what the URL lacks, as for `coordlib.connect`.
+    A tooz coordination driver that connects to a coordlib cluster as a client.
 
-    Options: `timeout` is the session's TTL in seconds, and `secret` the cluster's. It needs no calls of `heartbeat()`.
+    Select it with a `coordlib://` URL that lists the members and names the cluster::
+
+        coordinator = get_coordinator("coordlib://10.0.0.1:7400,10.0.0.2:7400/shop", b"worker-1")
+        coordinator.start()
+
+    Settings that are missing from the URL are read from the environment, as for `coordlib.connect`. The option
+    `timeout` is the session's TTL in seconds, and `secret` is the cluster's secret. There is no need to call
+    `heartbeat()`.
     """
 
     CHARACTERISTICS = (
         Characteristics.DISTRIBUTED_ACROSS_THREADS,
         Characteristics.DISTRIBUTED_ACROSS_PROCESSES,
         Characteristics.DISTRIBUTED_ACROSS_HOSTS,
-        Characteristics.NON_TIMEOUT_BASED,  # like ZooKeeper: the session is kept alive without the application
+        Characteristics.NON_TIMEOUT_BASED,  # as in ZooKeeper, the session is kept alive automatically
         Characteristics.LINEARIZABLE,
         Characteristics.SEQUENTIAL,
         Characteristics.CAUSAL,
@@ -135,7 +147,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
 
     @property
     def cluster(self) -> coordlib.Cluster:
-        """The client, for everything that tooz does not have."""
+        """The underlying cluster object, which gives access to features that tooz does not offer."""
         if self._cluster is None:
             raise ToozError("the coordinator is not started: call start() first")
         return self._cluster
@@ -165,7 +177,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         return self.cluster.map("tooz.groups")
 
     def _lock_of(self, group_id: bytes) -> coordlib.Lock:
-        shard = self._created._node  # that of the map which it guards
+        shard = self._created._node  # the lock must be on the shard of the map that it guards
         return coordlib.Lock(lock_spec(shard, _name("group", group_id)))
 
     def _group(self, group_id: bytes) -> coordlib.types.Group:

@@ -1,6 +1,7 @@
-"""ASGI and WSGI middleware that joins the transaction of a request, and what the adapters for HTTP share.
+"""
+ASGI and WSGI middleware that joins the transaction of an incoming request, and helpers shared by the HTTP adapters.
 
-A request without the header runs as if there were no middleware. See docs/guide/web-services.md.
+Requests without the transaction header pass through unchanged. See docs/guide/web-services.md.
 """
 
 from __future__ import annotations
@@ -40,14 +41,18 @@ ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"
 _ASGI_HEADER: Final = HEADER.lower().encode()
 _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
 _PORTS: Final = {"http": 80, "https": 443}
-_HOST: Final = re.compile(r"[a-z0-9._:-]+")  # as clients send it: any other one would never match
+_HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
 
 Message = MutableMapping[str, Any]
 Send = Callable[[Message], Awaitable[None]]
 
 
 def call_name(method: str, path: str, query: str) -> str:
-    """What a header is bound to. The path is percent-decoded, because servers pass it on that way."""
+    """
+    Return the string that identifies an HTTP request, to which its transaction header is bound.
+
+    `path` must be percent-decoded, because that is how servers pass it to the application.
+    """
     return f"{method} {path or '/'}{'?' if query else ''}{query}"
 
 
@@ -58,10 +63,10 @@ def _origin_of(url: str) -> tuple[str, str | None, int | None]:
 
 class Origins:
     """
-    The origins to which a client sends its transactions.
+    The set of origins to which an HTTP client propagates its transactions.
 
     Raises:
-        ConfigError: There is none, or one is not like "https://inventory:8000".
+        ConfigError: The list is empty, or an origin is not of the form "https://inventory:8000".
     """
 
     def __init__(self, origins: str | Iterable[str]) -> None:
@@ -74,12 +79,12 @@ class Origins:
         self._origins = set(map(_origin_of, urls))
 
     def export(self, method: str, url: str) -> ExportedCall | None:
-        """Export the caller's transaction for a request. None: there is none, or the origin is not listed."""
+        """Export the current transaction for an HTTP request. Return None outside a transaction or for an unlisted origin."""
         found = innermost_scope() if _origin_of(url) in self._origins else None
         return None if found is None else found.node.run(export_gen(found, _name_of(method, url)))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
-        """`export`, for tasks."""
+        """Export the current transaction for an HTTP request. This is the asyncio version of `export`."""
         found = innermost_scope() if _origin_of(url) in self._origins else None
         return None if found is None else await found.node.arun(export_gen(found, _name_of(method, url)))
 
@@ -100,7 +105,7 @@ def _name_of(method: str, url: str) -> str:
 
 
 class MiddlewareResponse(NamedTuple):
-    """A response of the middleware itself."""
+    """An error response that the middleware sends on its own, in place of a response from the application."""
 
     status: HTTPStatus
     text: str
@@ -138,7 +143,11 @@ class MiddlewareResponse(NamedTuple):
 def note_response(
     transaction: CalleeTransaction | AsyncCalleeTransaction, status: int, votes: list[str]
 ) -> None:
-    """Let the application's response count for the vote. `votes` are those that it has already, which the new one replaces."""
+    """
+    Record the application's response in the transaction, which fails if the status is 400 or above.
+
+    `votes` are the vote headers that the response already has. They are folded into the new vote, which replaces them.
+    """
     for vote in votes:
         transaction.include_vote(vote)
     if status >= HTTPStatus.BAD_REQUEST:
@@ -147,9 +156,15 @@ def note_response(
 
 class ASGIMiddleware:
     """
-    Run each request that carries a transaction inside of it: `app.add_middleware(ASGIMiddleware, cluster=cluster)`.
+    ASGI middleware that runs a request inside the distributed transaction named in its headers, if there is one.
 
-    The handler's part ends when its response starts. A streamed body and background tasks run after that, outside of it.
+    With FastAPI or Starlette, add it like any other middleware::
+
+        app = FastAPI()
+        app.add_middleware(ASGIMiddleware, cluster=cluster)
+
+    The handler's branch is finished when its response starts, so streaming bodies and background tasks run outside the
+    transaction.
 
     .. versionadded:: 0.1
     """
@@ -213,9 +228,15 @@ class ASGIMiddleware:
 
 class WSGIMiddleware:
     """
-    Run each request that carries a transaction inside of it: `app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster)`.
+    WSGI middleware that runs a request inside the distributed transaction named in its headers, if there is one.
 
-    The handler's part ends when it has returned and has called `start_response`. The body is read after that, outside of it.
+    With Flask, wrap the application's `wsgi_app`::
+
+        app = Flask(__name__)
+        app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster)
+
+    The handler's branch is finished once it has returned and called `start_response`, so the body is iterated outside
+    the transaction.
 
     .. versionadded:: 0.1
     """
@@ -257,7 +278,7 @@ class WSGIMiddleware:
 
 
 class _HeldResponse:
-    """A WSGI response that is held back until the vote is made."""
+    """A WSGI response that is held back until the transaction's vote can be added to its headers."""
 
     def __init__(self) -> None:
         self.status = ""
@@ -278,7 +299,7 @@ class _HeldResponse:
         self, status: str, headers: list[tuple[str, str]], error: Any = None
     ) -> Callable[[bytes], object]:
         if self._is_released and error is not None:
-            raise error[1]  # too late for another status, as PEP 3333 says
+            raise error[1]  # too late to change the status, so PEP 3333 requires re-raising
         self.status = status
         self.votes += [value for key, value in headers if key.lower() == VOTE_HEADER.lower()]
         self._headers = [pair for pair in headers if pair[0].lower() != VOTE_HEADER.lower()]

@@ -1,1 +1,1 @@
-"""State without a quorum: replicas of maps that are written anywhere, and converge by gossip."""
+"""Eventually consistent maps, whose replicas accept writes without a quorum and converge through gossip."""

@@ -1,8 +1,9 @@
 """
-A hybrid logical clock (Kulkarni et al. 2014), for the stamps of writes.
+A hybrid logical clock (Kulkarni et al. 2014), which provides the timestamps of writes.
 
-It begins with the wall clock, and goes on with a monotonic one: a jump of the wall clock does not matter. The node corrects
-it when other clocks differ (`coordlib.node.gossip`). It may then go back: stamps depend on what their writer has seen.
+The clock starts from the wall clock and then advances with a monotonic clock, so it is unaffected by wall-clock jumps.
+The node corrects it when it disagrees with other clocks (`coordlib.node.gossip`). A correction may move it backwards,
+which is safe because a stamp is always later than the stamps that its writer has seen for that key.
 """
 
 from __future__ import annotations
@@ -12,24 +13,26 @@ from typing import Final
 
 __all__ = ["HybridClock", "milliseconds_of", "time_of"]
 
-_COUNTER_BITS: Final = 16  # of a time, below the milliseconds
+_COUNTER_BITS: Final = 16  # the low bits of a time, below the milliseconds
 
 
 def milliseconds_of(time: int) -> int:
-    """The milliseconds since 1970 in the time of a stamp."""
+    """Convert a hybrid clock time to milliseconds since 1970."""
     return time >> _COUNTER_BITS
 
 
 def time_of(milliseconds: int) -> int:
-    """The earliest time of a stamp in this millisecond since 1970."""
+    """Convert milliseconds since 1970 to the earliest hybrid clock time within that millisecond."""
     return milliseconds << _COUNTER_BITS
 
 
 class HybridClock:
     """
+    A hybrid logical clock, whose times combine milliseconds since 1970 with a counter.
+
     Args:
-        monotonic_ms: Never goes back.
-        wall_ms: Milliseconds since 1970, now.
+        monotonic_ms: A clock in milliseconds that never goes backwards.
+        wall_ms: The current wall-clock time, in milliseconds since 1970.
     """
 
     def __init__(self, monotonic_ms: Callable[[], int], wall_ms: int) -> None:
@@ -38,24 +41,24 @@ class HybridClock:
         self._last = 0
 
     def now_ms(self) -> int:
-        """Milliseconds since 1970."""
+        """Return the current time in milliseconds since 1970."""
         return self._monotonic_ms() + self._offset_ms
 
     def monotonic(self, time_ms: int) -> int:
-        """When this clock shows a time, on the monotonic clock."""
+        """Convert a time on this clock, in milliseconds since 1970, to the corresponding time on the monotonic clock."""
         return time_ms - self._offset_ms
 
     def time(self, seen: int) -> int:
         """
-        The time for a new stamp: unique in this process, and later than `seen`.
+        Return the time for a new stamp, which is unique in this process and later than `seen`.
 
-        If `seen` is in the far future, only this stamp is there, too.
+        If `seen` is far in the future, it only affects this result and does not advance the clock.
         """
         self._last = max(self.now_ms() << _COUNTER_BITS, self._last + 1)
         return max(self._last, seen + 1)
 
     def shift(self, error_ms: int) -> None:
-        """Show a later time from now on, or an earlier one."""
+        """Move the clock forwards by `error_ms`, or backwards if it is negative."""
         self._offset_ms += error_ms
         if error_ms < 0:
             self._last = 0  # stamps of other keys need not be later than the last one

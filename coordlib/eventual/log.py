@@ -1,4 +1,4 @@
-"""A replica's change log: its keys in the order of their last change. Other replicas read it from a cursor."""
+"""A replica's change log, which lists its keys in the order of their last change. Other replicas read it from a cursor."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Final, NamedTuple
 
 __all__ = ["ChangeLog", "KeyChange", "Place", "Row"]
 
-SEGMENT_ROWS: Final = 4096  # filtered at once, in less than a millisecond
+SEGMENT_ROWS: Final = 4096  # small enough to compact in less than a millisecond
 
 
 class Place(NamedTuple):
-    """A place in the log of one run of a process."""
+    """A position in a replica's change log, qualified by the run of the process that the log belongs to."""
 
     run: int
     number: int
 
 
 class KeyChange(NamedTuple):
-    """The new state of a key, as it is stored and sent."""
+    """The new state of a key, in the form in which it is stored and sent to other replicas."""
 
     map: bytes  # one byte for its strategy, then its name
     key: bytes
@@ -31,11 +31,11 @@ class Row(NamedTuple):
     number: int
     map: bytes
     key: bytes
-    source: Place | None  # where this very state came from; None: it was made here
+    source: Place | None  # where this exact state came from, or None if it was produced here
 
 
 class _Segment:
-    """Columns, because a million small objects would slow down the garbage collector."""
+    """A block of log rows. They are stored in columns, because a million small objects would slow the garbage collector."""
 
     __slots__ = ("keys", "live", "maps", "numbers", "runs", "source_numbers")
 
@@ -43,8 +43,8 @@ class _Segment:
         self.live = 0
         self.numbers = array("Q")
         self.maps: list[bytes] = []
-        self.keys: list[bytes | None] = []  # None: the key has a later row
-        self.runs = array("Q")  # of the source; 0: made here
+        self.keys: list[bytes | None] = []  # None if the key has a later row
+        self.runs = array("Q")  # the source's run, or 0 for a local change
         self.source_numbers = array("Q")
 
     def compact(self) -> None:
@@ -58,19 +58,19 @@ class _Segment:
 
 class ChangeLog:
     """
-    Rows with rising numbers. The owner drops the row of a key that has changed again.
+    A log of changed keys with increasing row numbers. When a key changes again, the caller drops its previous row.
 
     Attributes:
-        last: The highest number that was ever given.
+        last: The highest row number that has been assigned.
     """
 
     def __init__(self) -> None:
         self.last = 0
         self._segments = [_Segment()]
-        self._firsts = [0]  # the first number that a segment can have
+        self._firsts = [0]  # the lowest number that each segment can contain
 
     def append(self, map: bytes, key: bytes, source: Place | None = None) -> int:
-        """Add a row. Returns its number."""
+        """Append a row for `key`, and return its number."""
         self.last = number = self.last + 1
         segment = self._segments[-1]
         if len(segment.keys) >= SEGMENT_ROWS:
@@ -90,20 +90,20 @@ class ChangeLog:
         return number
 
     def drop(self, number: int) -> None:
-        """Remove a row."""
+        """Remove the row with the given number."""
         place = bisect_right(self._firsts, number) - 1
         segment = self._segments[place]
         segment.keys[bisect_right(segment.numbers, number) - 1] = None
         segment.live -= 1
         if segment is self._segments[-1]:
-            return  # until it is full
+            return  # the last segment is compacted when it is full
         if not segment.live:
             del self._segments[place], self._firsts[place]
         elif 2 * segment.live <= len(segment.keys):
             segment.compact()
 
     def after(self, number: int) -> Iterator[Row]:
-        """All rows with higher numbers, in order. Nothing may change meanwhile."""
+        """Yield all rows after `number` in order. The log must not be modified during the iteration."""
         for segment in self._segments[max(0, bisect_right(self._firsts, number) - 1) :]:
             for place in range(bisect_right(segment.numbers, number), len(segment.keys)):
                 key = segment.keys[place]

@@ -1,12 +1,12 @@
 """
-One process's copy of the eventual maps. It is read and written locally.
+A process's local copy of the eventual maps, which serves all of its reads and writes.
 
-Each change of a key gets the next number of this replica. Another replica asks for all changes after the last number that it
-has, and merges them (`coordlib.node.gossip`). A key has one number, that of its latest change: a replica that was away
-gets it once.
+The replica numbers its changes consecutively. Another replica requests all changes after the last number that it has
+received, and merges them (`coordlib.node.gossip`). Only the latest change of each key is kept, so a replica that was
+offline receives each key once.
 
-A deletion is remembered as the state of its key. After some days it is forgotten, see `coordlib.node.gossip`.
-If deletions need much memory, those of expired keys are forgotten sooner: see `forget_expired`.
+A deletion is stored as a state of its key, and is forgotten after a few days (see `coordlib.node.gossip`). If deletions
+use too much memory, those of expired keys are forgotten sooner (see `forget_expired`).
 """
 
 from __future__ import annotations
@@ -27,41 +27,43 @@ from coordlib.quotas import Quotas, exceeded
 
 __all__ = ["OPEN_MAPS_MAX", "Changes", "Contents", "KeyChange", "Replica", "Usage", "Watcher"]
 
-OPEN_MAPS_MAX: Final = 4096  # in one process, because each of its queries names them all
-ENTRY_OVERHEAD_BYTES: Final = 300  # of a key in memory, measured
-STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # that this process writes
-MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # more cannot be sent
-TIME_MAX: Final = 1 << 62  # of a stamp: there must be later ones
-ROWS_MAX: Final = 2000  # looked at in one call, so that writers wait for less than a millisecond
-EXPIRED_SHARE: Final = 16  # expired keys are remembered while deletions need at most this part of the limit
+OPEN_MAPS_MAX: Final = 4096  # per process, because each of its queries lists all of them
+ENTRY_OVERHEAD_BYTES: Final = 300  # the measured memory overhead of a key
+STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # for a state that this process writes
+MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # a larger state could not be sent
+TIME_MAX: Final = 1 << 62  # for a stamp; this leaves room for later ones
+ROWS_MAX: Final = 2000  # rows examined per call, so that writers are blocked for less than a millisecond
+EXPIRED_SHARE: Final = 16  # expired keys are remembered while deletions use at most 1/16 of the limit
 
 
 class Usage(NamedTuple):
-    """The memory of some maps."""
+    """The memory that a set of maps uses for live keys and for deletions."""
 
     live_bytes: int = 0
     deleted_bytes: int = 0
 
 
 class Changes(NamedTuple):
-    """All changes up to a number that somebody does not have yet."""
+    """A batch of changes for another replica, which brings it up to the change number `up_to`."""
 
     rows: list[KeyChange]
     up_to: int
-    is_complete: bool  # there is nothing after `up_to`
+    is_complete: bool  # there are no changes after `up_to`
 
 
 class Watcher:
     """
-    The keys of a map that have changed since the application has last looked, with their states before that.
+    A record of the keys of a map that have changed since the application last checked, with their previous states.
 
-    So a slow consumer needs no more memory than the map, and misses only what was overwritten meanwhile.
+    Because each key is recorded once, a slow consumer needs no more memory than the map itself, and only misses values
+    that were overwritten in the meantime.
 
     Args:
-        start, stop: Only of keys from `start` on and before `stop`. None: there is no end.
+        start, stop: The range of keys to watch, from `start` up to but excluding `stop`. If `stop` is None, it is
+            unbounded.
 
     Attributes:
-        taken: Keys with their states, for the application, which removes them.
+        taken: Changed keys and their previous states, ready for the application to consume.
     """
 
     __slots__ = ("before", "start", "stop", "taken", "wake")
@@ -85,16 +87,16 @@ def _size_of(key: bytes, state: bytes) -> int:
 
 
 def _nobody() -> None:
-    """Nobody waits."""
+    """Do nothing. This is the `wake` callback of a watcher that has no waiting consumer."""
 
 
 def _with_all_strategies(name: bytes) -> list[bytes]:
-    """Return the ids of all maps that can have this name."""
+    """Return the map ids for `name`, one for each strategy."""
     return [bytes([number]) + name for number in STRATEGIES]
 
 
 class Contents:
-    """The keys of one map. `Replica` changes them; any thread may read them."""
+    """The keys and states of one eventual map. Only `Replica` modifies them, but any thread may read them."""
 
     __slots__ = (
         "count",
@@ -114,38 +116,38 @@ class Contents:
         self.entries: dict[
             bytes, tuple[bytes, int]
         ] = {}  # key -> its state, and the number of its last change
-        self.count = 0  # keys that are there
+        self.count = 0  # live keys
         self.live_bytes = self.deleted_bytes = 0
-        self.timed: dict[bytes, int] = {}  # key -> its first time in `Replica._timers`
+        self.timed: dict[bytes, int] = {}  # key -> its earliest time in `Replica._timers`
         self.watchers: tuple[Watcher, ...] = ()
-        self.was_awaited = False  # the first use in this process has waited for the keys
+        self.was_awaited = False  # the first use in this process has already waited for the keys
 
     @property
     def name(self) -> str:
         return self.id[1:].decode()
 
     def live(self, key: bytes) -> bytes | None:
-        """The state of a key, or None if it is not there."""
+        """Return the state of `key`, or None if the key is absent or deleted."""
         entry = self.entries.get(key)
         return entry[0] if entry is not None and self.strategy.is_live(entry[0]) else None
 
 
 class Replica:
     """
-    Any thread may write; see `Contents` for reading.
+    The local copy of all eventual maps. Any thread may write to it, and reads go directly to each map's `Contents`.
 
     Args:
-        run: Identifies this run of the process.
-        size_bytes_max: For the keys that are there. With the deletions, the replica may need twice as much.
-        lock: Held during each change. A signal handler may take it again.
+        run: A number that identifies this run of the process.
+        size_bytes_max: The memory limit for live keys. Including deletions, the replica may use twice this amount.
+        lock: The lock that is held during each change. It must be reentrant, because a signal handler may write.
 
     Attributes:
-        elsewhere: Of a client: what its member needs for other maps. It counts against the limits, too.
-        has_news: Set by writes and new maps. The node thread clears it, and then looks for them.
-        wake: Called when it is set.
-        horizon_ms: Every forgotten deletion has an earlier stamp. So a new key gets a later one.
+        elsewhere: On a client, the memory that its member uses for other maps, which also counts towards the limits.
+        has_news: Set by each write and each new map. The node thread clears it before it collects the changes.
+        wake: Called when `has_news` becomes true.
+        horizon_ms: A time after the stamps of all forgotten deletions. New keys are stamped later than this.
         log: The latest change of each key.
-        written: The number of this process's own latest write.
+        written: The change number of the latest local write.
     """
 
     def __init__(
@@ -162,33 +164,33 @@ class Replica:
         self.log = ChangeLog()
         self.written = 0
         self.horizon_ms = 0
-        self._writes = 0  # begun, to see those of signal handlers
-        self._unfinished = 0  # writes that have begun and not returned, also those that have raised
+        self._writes = 0  # writes started; used to detect writes from signal handlers
+        self._unfinished = 0  # writes that started but did not return, including those that raised
         self.live_bytes = self.deleted_bytes = 0
         self.elsewhere = Usage()
         self.has_news = False
         self.wake: Callable[[], None] = lambda: None
         self.lock = lock
         self._size_bytes_max = size_bytes_max
-        self._past: dict[int, int] = {}  # earlier run -> its last number that this one has, too
-        # Keys that are deleted now, oldest first: (map, key) -> number of the last change before that.
+        self._past: dict[int, int] = {}  # earlier run -> the last of its changes that this run also has
+        # The deleted keys, oldest first, as (map, key) -> the number of the last change before the deletion.
         self._removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
         self._expired: OrderedDict[tuple[bytes, bytes], int] = (
             OrderedDict()
-        )  # those of them that have a `last_ms`
+        )  # the deleted keys that have a `last_ms`
         self._timers: list[
             tuple[int, bytes, bytes, int]
-        ] = []  # a heap: (when its value ends, map, key, number of the change)
+        ] = []  # a heap of (expiry time, map, key, change number)
 
     # -- the application ---------------------------------------------------------------------------------------
 
     def open(self, name: str, strategy: str) -> Contents:
         """
-        The map of this name and strategy.
+        Return the contents of the map with the given name and strategy, creating it if necessary.
 
         Raises:
             UsageError: There is no such strategy.
-            QuotaExceeded: `OPEN_MAPS_MAX` other maps are open.
+            QuotaExceeded: `OPEN_MAPS_MAX` other maps are already open.
         """
         id = bytes([strategy_number(strategy)]) + name.encode()
         with self.lock:
@@ -197,10 +199,7 @@ class Replica:
             return self._contents(id)
 
     def check_strategy(self, contents: Contents) -> None:
-        """
-        Raises:
-            UsageError: The map is empty, and one of the same name with another strategy is not.
-        """
+        """Raise UsageError if this map is empty but a map with the same name and a different strategy has data."""
         if contents.entries:
             return
         for id in _with_all_strategies(contents.id[1:]):
@@ -217,10 +216,10 @@ class Replica:
 
     def write(self, contents: Contents, key: bytes, change: Callable[[bytes, Stamp], bytes]) -> bytes:
         """
-        Change the state of a key by a function of the old one, b"" if there is none. Returns the old one.
+        Replace the state of `key` with `change(old, stamp)`, and return the old state, which is b"" for a new key.
 
         Raises:
-            QuotaExceeded: There is no room. Nothing was changed; deletions still work.
+            QuotaExceeded: A size limit would be exceeded. Nothing was changed, and deletions are still possible.
         """
         with self.lock:
             entry = contents.entries.get(key)
@@ -235,17 +234,17 @@ class Replica:
             self._unfinished += 1
             try:
                 self.written = self._put(contents, key, new, None)
-            except BaseException:  # of a signal handler, at any place: for example Ctrl-C
+            except BaseException:  # a signal handler can raise at any point, as with Ctrl-C
                 self._mend()
                 raise
-            if self._writes != count:  # a signal handler has written meanwhile
+            if self._writes != count:  # a signal handler wrote in the meantime
                 self._mend()
             self._unfinished -= 1
         self._tell()
         return old
 
     def mend_interrupted_write(self) -> None:
-        """For a signal handler that gives up the lock of the code that it has interrupted."""
+        """Repair the replica if a write was interrupted. Call this before a signal handler releases that write's lock."""
         with self.lock:
             if self._unfinished:
                 self._mend()
@@ -263,7 +262,7 @@ class Replica:
                 raise exceeded(limit, maximum, used + growth)
 
     def quotas(self) -> Quotas:
-        """How much of each limit is used."""
+        """Return the current usage and the maximum of each memory limit."""
         live_bytes = self.live_bytes + self.elsewhere.live_bytes
         total_bytes = live_bytes + self.deleted_bytes + self.elsewhere.deleted_bytes
         return {
@@ -272,7 +271,7 @@ class Replica:
         }
 
     def usage_without(self, maps: Iterable[bytes]) -> Usage:
-        """The memory of all other maps."""
+        """Return the memory used by all maps except those whose ids are in `maps`."""
         known = [self.maps[id] for id in maps if id in self.maps]
         return Usage(
             max(0, self.live_bytes - sum(contents.live_bytes for contents in known)),
@@ -291,15 +290,15 @@ class Replica:
         coming: Mapping[int, int] = MappingProxyType({}),
     ) -> Changes:
         """
-        What has changed after the number `since`, oldest first.
+        Return the changes after the change number `since`, oldest first.
 
         Args:
-            size_bytes_max: Of the rows. The first one comes in any case.
-            maps: Only the maps with the names of these, whatever their strategy, so that a client notices if its own is
-                wrong. Empty: all.
-            seen: Run of a replica -> the number up to which the asker has its changes. They are left out.
-            coming: Run of a replica -> a number here. Stop before a later change that came from this run: the asker will soon
-                have it from there.
+            size_bytes_max: The maximum total size of the rows. The first row is always included.
+            maps: If not empty, only include maps with the same names as these. Their strategies are ignored, so that a
+                client can detect that it uses the wrong one.
+            seen: For each replica run, the number up to which the requester already has its changes. These are omitted.
+            coming: For each replica run, a local change number. Stop before any later change that came from that run,
+                because the requester will soon receive it directly.
         """
         rows: list[KeyChange] = []
         up_to, names = since, {id[1:] for id in maps}
@@ -318,7 +317,10 @@ class Replica:
             return Changes(rows, self.log.last, True)
 
     def _rows(self, since: int, names: Collection[bytes]) -> Iterable[Row]:
-        """The log after a number. The first reading of small maps does not look at the keys of all others."""
+        """
+        Return the log rows after `since`. For the first read of a few small maps, avoid scanning the keys of other
+        maps.
+        """
         ids = (id for name in names for id in _with_all_strategies(name))
         wanted = [] if since else [self.maps[id] for id in ids if id in self.maps]
         if since or not names or sum(len(contents.entries) for contents in wanted) > ROWS_MAX:
@@ -331,8 +333,10 @@ class Replica:
         self, since: int, size_bytes_max: int
     ) -> tuple[list[tuple[bytes, bytes, int, bytes]], int, bool]:
         """
-        Map, key, number and state of what has changed after a number, for the disk. Also up to which number that is, and
-        whether it is everything.
+        Return the changes after `since` that need to be written to disk, up to about `size_bytes_max`.
+
+        The result consists of the (map, key, number, state) rows, the number that they reach, and whether they are
+        complete.
         """
         rows: list[tuple[bytes, bytes, int, bytes]] = []
         with self.lock:
@@ -346,10 +350,10 @@ class Replica:
 
     def restore(self, rows: Iterable[tuple[bytes, bytes, int, bytes]], past: Mapping[int, int]) -> None:
         """
-        Begin with what `unsaved` gave to an earlier run. Nothing was read or written yet.
+        Load the rows that an earlier run saved from `unsaved`. This must be called before any read or write.
 
         Args:
-            past: Earlier runs -> the last number that this one has of them.
+            past: For each earlier run, the number of its last change that this run has.
         """
         for id, key, number, state in rows:
             self.log.last = number - 1
@@ -359,11 +363,11 @@ class Replica:
 
     def merge(self, rows: Iterable[KeyChange], source: Place, *, is_everything: bool = False) -> int:
         """
-        Take changes of another replica. Malformed ones are left out. Returns the number of the others.
+        Merge changes from another replica, skipping malformed rows, and return the number of rows that were accepted.
 
         Args:
-            source: Where they came from, so that they are not sent back.
-            is_everything: Give a new number also to keys that are the same here.
+            source: The origin of the changes, which is recorded so that they are not sent back there.
+            is_everything: Assign a new change number even to keys whose state does not change.
         """
         taken = 0
         for id, key, state in rows:
@@ -379,13 +383,13 @@ class Replica:
         return taken
 
     def number_of(self, place: Place) -> int:
-        """The number up to which somebody has the changes of this replica, if this is the last one that it has read."""
+        """Convert a reader's cursor, which may come from an earlier run, to the change number from which it should resume."""
         if place.run == self.run:
             return min(place.number, self.log.last)
         return min(place.number, self._past.get(place.run, 0))
 
     def sweep(self, up_to: int, before_ms: int) -> None:
-        """Delete the keys whose number is at most `up_to` and that were written before a time."""
+        """Delete the live keys whose change number is at most `up_to` and that were written before `before_ms`."""
         with self.lock:
             old = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
             for _, id, key, _ in old:
@@ -398,11 +402,14 @@ class Replica:
 
     @property
     def next_ms(self) -> int | None:
-        """When to call `expire`, on the monotonic clock; None: nothing expires."""
+        """The monotonic time at which `expire` should next be called, or None if no value is due to expire."""
         return self._timers[0][0] if self._timers else None
 
     def expire(self) -> None:
-        """Remove values whose time to live is over. Every replica that has them does the same, so they are not sent."""
+        """
+        Remove the values whose time to live has passed. Every replica does this independently, so the removals are not
+        sent.
+        """
         now_ms = self.clock.monotonic(self.clock.now_ms())
         with self.lock:
             for _ in range(ROWS_MAX):
@@ -411,7 +418,7 @@ class Replica:
                 at_ms, id, key, seen = heapq.heappop(self._timers)
                 contents = self.maps[id]
                 if contents.timed.get(key) != at_ms:
-                    continue  # there was an earlier one
+                    continue  # this timer was superseded by an earlier one
                 del contents.timed[key]
                 state, number = contents.entries.get(key, (b"", 0))
                 if number == seen or self._is_over(contents, key, state, number):
@@ -424,21 +431,24 @@ class Replica:
         return None if end_ms is None else max(0, end_ms - now_ms)
 
     def _is_over(self, contents: Contents, key: bytes, state: bytes, number: int) -> bool:
-        """Whether the time to live of this value is over. Otherwise a timer is set, if it has one."""
+        """Return True if the value in `state` has expired. Otherwise, set a timer for it if it has a time to live."""
         now_ms = self.clock.now_ms()
         end_ms = _expiry_ms(contents.strategy, state, now_ms)
         if end_ms is None:
             return False
         if end_ms <= now_ms:
             return True
-        at_ms = self.clock.monotonic(end_ms)  # it stays right when this clock was wrong and is put back
+        at_ms = self.clock.monotonic(end_ms)  # monotonic, so that it survives a correction of the clock
         if at_ms < contents.timed.get(key, at_ms + 1):
             contents.timed[key] = at_ms
             heapq.heappush(self._timers, (at_ms, contents.id, key, number))
         return False
 
     def forget(self, up_to: int) -> list[tuple[bytes, bytes]]:
-        """Forget some deletions that were made before the change after this number. Returns their maps and keys."""
+        """
+        Forget a batch of the deletions that were made up to the change number `up_to`, and return their (map, key)
+        pairs.
+        """
         gone: list[tuple[bytes, bytes]] = []
         removed = self._removed
         with self.lock:
@@ -449,7 +459,7 @@ class Replica:
                 contents = self.maps[id]
                 state, _ = contents.entries[key]
                 if contents.strategy.time(state) >= time_of(self.horizon_ms):
-                    # A wrong clock made this stamp. The deletion still wins over new writes, so it counts as new.
+                    # This stamp came from a wrong clock. The deletion still wins over new writes, so treat it as new.
                     self._put(contents, key, state, None)
                     continue
                 self._forget(contents, key)
@@ -458,9 +468,10 @@ class Replica:
 
     def forget_expired(self) -> list[tuple[bytes, bytes]]:
         """
-        If deletions need much memory, forget some whose values have expired everywhere. Returns their maps and keys.
+        Forget a batch of keys that have expired on all replicas, if deletions use too much memory.
 
-        An earlier write that none of the replicas had seen until then is no longer hidden by such a key.
+        Return their (map, key) pairs. A forgotten key no longer hides an earlier write that no replica had seen at the
+        time.
         """
         gone: list[tuple[bytes, bytes]] = []
         expired, now_ms = self._expired, self.clock.now_ms()
@@ -495,7 +506,7 @@ class Replica:
         return contents
 
     def _put(self, contents: Contents, key: bytes, new: bytes, source: Place | None) -> int:
-        """Give a key a new state and a new number. Returns the number."""
+        """Store a new state for `key`, log the change, and return its change number."""
         _, last = contents.entries.get(key, (b"", 0))
         if last:
             self.log.drop(last)
@@ -515,7 +526,7 @@ class Replica:
         contents.count += self._count(contents, key, new, self.log.last) - was_live
 
     def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
-        """Note the memory of a state, and that it is a deletion. Returns whether the key is there."""
+        """Add `state` to the memory totals, and register it if it is a deletion. Return True if the key is live."""
         size = _size_of(key, state)
         if contents.strategy.is_live(state):
             contents.live_bytes += size
@@ -529,7 +540,7 @@ class Replica:
         return False
 
     def _uncount(self, contents: Contents, key: bytes, state: bytes) -> bool:
-        """Undo `_count`."""
+        """Subtract `state` from the memory totals, reversing `_count`. Return True if the key was live."""
         size = _size_of(key, state)
         if contents.strategy.is_live(state):
             contents.live_bytes -= size
@@ -542,10 +553,10 @@ class Replica:
         return False
 
     def _mend(self) -> None:
-        """Make everything anew that follows from the states of the keys. Each key has its old state or the new one."""
+        """Rebuild the log, timers and totals after an interrupted write. Each key has either its old state or its new one."""
         is_done = False
         while not is_done:
-            with suppress(BaseException):  # another signal. The first one is told to the caller
+            with suppress(BaseException):  # another signal; the caller only sees the first one
                 self._index()
                 is_done = True
 
@@ -580,23 +591,23 @@ class Replica:
     # -- watching ----------------------------------------------------------------------------------------------
 
     def watch(self, contents: Contents, watcher: Watcher) -> None:
-        """Note the keys that change from now on, until `unwatch`."""
+        """Register `watcher`, so that it records the keys that change until `unwatch` is called."""
         with self.lock:
             contents.watchers += (watcher,)
 
     def unwatch(self, contents: Contents, watcher: Watcher) -> None:
-        """End it, and wake who waits."""
+        """Unregister `watcher`, and wake any consumer that is waiting on it."""
         with self.lock:
             contents.watchers = tuple(other for other in contents.watchers if other is not watcher)
             wake, watcher.wake = watcher.wake, _nobody
             wake()
 
     def take(self, watcher: Watcher, wake: Callable[[], object]) -> None:
-        """Move the keys that have changed to `watcher.taken`. If there are none, `wake` is called at the next change."""
+        """Move the changed keys to `watcher.taken`. If there are none, arrange for `wake` to be called on the next change."""
         with self.lock:
             if watcher.before and not watcher.taken:
                 taken = deque(watcher.before.items())
-                # Without a call between them, where Ctrl-C could come.
+                # One statement without calls, so that Ctrl-C cannot separate the two assignments.
                 watcher.taken, watcher.before = taken, {}
             watcher.wake = _nobody if watcher.taken else wake
 

@@ -1,19 +1,19 @@
 """
-The states of keys, and how two of them are merged (state-based CRDTs).
+Merge strategies for the keys of eventual maps (state-based CRDTs).
 
-A state is some bytes. `merge` is commutative, associative and idempotent. So replicas that got the same states, in any order
-and any number of times, have the same bytes.
+The state of a key is a byte string. `merge` is commutative, associative and idempotent, so replicas that have received
+the same states, in any order and any number of times, end up with identical bytes.
 
 ========================  ===================================================================================
 last-writer-wins          the value with the latest stamp
-keep-all                  all values that were written at the same time, until somebody writes again
-set                       elements; an add wins over a remove at the same time
+keep-all                  all concurrently written values, until the key is written again
+set                       a set of elements, in which an add wins over a concurrent remove
 max, min                  the greatest or smallest value
 counter                   a sum
 ========================  ===================================================================================
 
-A *stamp* is a time (`clock`) and the run of the writer's process. A write gets a later time than everything that its key
-had before. So it wins over all that its writer has seen, whatever the clocks show.
+A *stamp* consists of a time (see `clock`) and the run of the writer's process. Each write gets a later time than any
+that its key had before, so it wins over everything that its writer has seen, regardless of clock skew.
 """
 
 from __future__ import annotations
@@ -42,66 +42,68 @@ FOREVER_MS: Final = (1 << 62) - 1
 
 
 class Stamp(NamedTuple):
-    """Unique for each write of a key."""
+    """The time and process run that uniquely identify a write to a key."""
 
     time: int
     run: int
 
 
 class Strategy:
-    """How the values of one map are kept. `b""` is the state of a key that nobody has written."""
+    """The base class for the rules that encode and merge a map's values. A key that was never written has the state `b""`."""
 
     name: str
 
     def merge(self, a: bytes, b: bytes) -> bytes:
         """
-        The state that has all that both have.
+        Return a state that combines all writes and deletions in `a` and `b`.
 
         Raises:
-            RemoteProtocolError: One of them is not a state of this strategy.
+            RemoteProtocolError: One of the arguments is not a valid state for this strategy.
         """
         raise NotImplementedError
 
     def is_live(self, state: bytes) -> bool:
-        """Whether the key is there. Otherwise this is the memory of a deletion."""
+        """Return True if `state` holds a value, and False if it only records a deletion."""
         raise NotImplementedError
 
     def time(self, state: bytes) -> int:
-        """The latest time in it."""
+        """Return the time of the latest stamp in `state`."""
         raise NotImplementedError
 
     def ttl_ms(self, state: bytes) -> int:
-        """How long the value lives after its stamp; 0: for ever."""
+        """Return the value's time to live, counted from its stamp, or 0 if it never expires."""
         return 0
 
     def last_ms(self, state: bytes) -> int:
-        """The time until which this value, or one that it has replaced, can live in some replica."""
+        """Return the time until which this value, or a value that it replaced, may still be live on some replica."""
         return FOREVER_MS
 
     def drop(self, state: bytes) -> bytes:
-        """Remove what this state has, and nothing that others have written and it has not seen."""
+        """Return a state that deletes the values in `state`, without affecting concurrent writes that it has not seen."""
         raise NotImplementedError
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
-        """Delete the key."""
+        """Return the state that results from deleting the key at `stamp`."""
         return self.drop(state)
 
 
 # --- last-writer-wins -------------------------------------------------------------------------------------
 
 _LIVE: Final = 0
-_REMOVED: Final = 1  # greater: with the same stamp, it wins over the value
+_REMOVED: Final = 1  # greater than _LIVE, so that a deletion wins over a value with the same stamp
 
-_HEAD = Struct(">QQBQQ")  # time, run, _LIVE or _REMOVED, time to live in ms (0: for ever), `last_ms`
+_HEAD = Struct(">QQBQQ")  # time, run, _LIVE or _REMOVED, time to live in ms (0 for none), `last_ms`
 _LAST_AT: Final = _HEAD.size - 8
 
 
 class LastWriterWins(Strategy):
     """
-    A state begins with its stamp, so the later one is the greater one.
+    The strategy that keeps the value with the latest stamp. States start with their stamp, so they can be compared as
+    bytes.
 
-    A merge keeps the later `last_ms` of both. After that time a deletion hides no value that it has met, so a replica may
-    forget it alone. If another replica still has it and meets a value that lives longer, their merge goes to all replicas.
+    A merge keeps the later `last_ms` of the two states. After that time, every value that a deletion has overridden has
+    expired, so a replica may forget the deletion independently. If another replica still has the deletion and
+    encounters a longer-lived value, the merged state spreads to all replicas.
     """
 
     name = "last-writer-wins"
@@ -132,7 +134,7 @@ class LastWriterWins(Strategy):
         return _HEAD.pack(*stamp, _REMOVED, 0, max(self.last_ms(state), milliseconds_of(stamp.time)))
 
     def put(self, value: bytes, stamp: Stamp, ttl_ms: int = 0) -> bytes:
-        """The state of a new value. Merge it with the one that it replaces."""
+        """Return the state for a newly written value. The caller must merge it with the state that it replaces."""
         last_ms = milliseconds_of(stamp.time) + ttl_ms if ttl_ms else FOREVER_MS
         return _HEAD.pack(*stamp, _LIVE, ttl_ms, last_ms) + value
 
@@ -144,7 +146,7 @@ class LastWriterWins(Strategy):
         return ttl_ms
 
 
-# --- states that know what they have seen -----------------------------------------------------------------
+# --- strategies that track causality ----------------------------------------------------------------------
 
 _Seen: TypeAlias = dict[int, int]  # run -> time of its latest write
 _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> its value
@@ -152,15 +154,16 @@ _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> i
 
 class Causal(Strategy):
     """
-    Values with the stamps of their writes, and the latest stamp that was seen of each writer.
+    A strategy that stores each value with the stamp of its write, along with the latest stamp seen from each writer.
 
-    If a value is missing on one side, that side has either not seen its write, or it has seen it and removed it. The
-    seen stamps tell which. So a removal needs no memory of its own, and never removes an unseen write.
+    When a value is missing from one side of a merge, that side has either not seen the write or has removed the value,
+    and the seen stamps show which. A removal therefore needs no tombstone, and never removes a write that it has not
+    seen.
 
     Source: Bieniusa et al. 2012, "An optimized conflict-free replicated set".
 
     Args:
-        choose: Which of several values is the value. None: all of them are.
+        choose: A function that picks the winner among concurrent values, or None to keep all of them.
     """
 
     def __init__(self, name: str, choose: Callable[[Iterable[bytes]], bytes] | None = None) -> None:
@@ -199,7 +202,7 @@ class Causal(Strategy):
         return _encode(_decode(state)[0], {})
 
     def put(self, state: bytes, new: Sequence[bytes], stamp: Stamp) -> bytes:
-        """Write these values in place of all that are there. With `choose`, nothing changes if an old one is better."""
+        """Return `state` with its values replaced by `new`, or unchanged if `choose` prefers one of the existing values."""
         seen, values = _decode(state)
         if self._choose is not None and self._choose([*new, *values.values()]) in values.values():
             return state
@@ -209,17 +212,17 @@ class Causal(Strategy):
         )
 
     def add(self, state: bytes, value: bytes, stamp: Stamp) -> bytes:
-        """Write a value beside the others."""
+        """Return `state` with `value` added to the existing values."""
         seen, values = _decode(self.discard(state, value))
         return _encode({**seen, stamp.run: stamp.time}, {**values, (stamp.run, stamp.time): value})
 
     def discard(self, state: bytes, value: bytes) -> bytes:
-        """Remove one value, if it is there."""
+        """Return `state` with `value` removed, if it is present."""
         seen, values = _decode(state)
         return _encode(seen, {dot: old for dot, old in values.items() if old != value})
 
     def values(self, state: bytes) -> list[bytes]:
-        """All different values, in the same order everywhere."""
+        """Return the distinct values in `state` in sorted order, or only the winner if the strategy has `choose`."""
         found = sorted(set(_decode(state)[1].values()))
         return [self._choose(found)] if self._choose is not None and found else found
 
@@ -236,13 +239,13 @@ def _decode(state: bytes) -> tuple[_Seen, _Values]:
     return dict(seen), {(run, time): value for run, time, value in rows}
 
 
-@lru_cache(maxsize=16)  # a write looks several times at the same state
+@lru_cache(maxsize=16)  # a write decodes the same state several times
 def _parse(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
     """
-    Decode some tables, whose columns have these types. Nobody may change the result.
+    Decode `state` as a list of tables with the given column types. The result is cached, so it must not be modified.
 
     Raises:
-        RemoteProtocolError: It is something else.
+        RemoteProtocolError: The state does not have this structure.
     """
     found = cbor.decode_untrusted(state)
     if type(found) is not list or len(found) != len(tables):
@@ -256,7 +259,7 @@ def _parse(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
 
 
 def _rank(value: bytes) -> tuple[int, Any, bytes]:
-    """Numbers before texts, and these before everything else. Equal numbers of different types have an order, too."""
+    """Return a sort key that orders numbers before strings, and strings before other values. Ties are broken by encoding."""
     decoded = cbor.decode_untrusted(value)
     kind = (int, float, str).index(type(decoded)) if type(decoded) in (int, float, str) else 3
     return max(1, kind), decoded if kind < 3 else 0, value
@@ -265,16 +268,17 @@ def _rank(value: bytes) -> tuple[int, Any, bytes]:
 # --- counters ---------------------------------------------------------------------------------------------
 
 _Counts: TypeAlias = dict[tuple[int, int], list[int]]
-"""(run, time of its first add) -> [time of its last add, sum of its adds, and both when the counter was last deleted]."""
+"""(run, time of its first add) -> [time of its last add, sum of its adds, and the same two values at the last deletion]."""
 
 TOTAL_MAX: Final = 2**63 - 1
 
 
 class CounterStrategy(Strategy):
     """
-    The sum of each writer, and how much of it was deleted. Nobody else changes the sum of a writer.
+    A counter strategy that stores each writer's running total, and how much of that total has been deleted.
 
-    So adds are never lost or counted twice, also not those that go on while somebody else deletes the counter.
+    Only the writer changes its own total, so increments are never lost or counted twice, even if another process
+    deletes the counter concurrently.
     """
 
     name = "counter"
@@ -307,11 +311,14 @@ class CounterStrategy(Strategy):
 
     def add(self, state: bytes, amount: int, stamp: Stamp) -> bytes:
         """
+        Return `state` with `amount` added to this writer's total.
+
         Raises:
-            QuotaExceeded: The sum of this writer does not fit into 64 bits.
+            QuotaExceeded: The writer's total would not fit into 64 bits.
         """
         counts = _decode_counts(state)
-        # The newest one: after a deletion was forgotten, this run begins again, and others may still have its old sum.
+        # Use this run's newest entry. It starts a new one after a deletion is forgotten, and others may still have the
+        # old one.
         writer = max((writer for writer in counts if writer[0] == stamp.run), default=(stamp.run, stamp.time))
         mine = counts.setdefault(writer, [0, 0, 0, 0])
         mine[:2] = stamp.time, mine[1] + amount
@@ -342,14 +349,11 @@ STRATEGIES: Final[dict[int, Strategy]] = {
     5: Causal("min", partial(min, key=_rank)),
     6: CounterStrategy(),
 }
-"""By their numbers on the wire and on disk, which are never used again."""
+"""The strategies, keyed by the numbers that identify them on the wire and on disk. Numbers must never be reused."""
 
 
 def strategy_number(name: str) -> int:
-    """
-    Raises:
-        UsageError: There is no such strategy.
-    """
+    """Return the number that identifies the strategy called `name`, or raise UsageError if there is no such strategy."""
     for number, strategy in STRATEGIES.items():
         if strategy.name == name:
             return number

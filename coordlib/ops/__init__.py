@@ -1,6 +1,6 @@
 """
-Running an operation: a generator of requests, pauses and I/O that knows neither threads nor tasks.
+Runners for operations, which are generators of requests, pauses and I/O that work with both threads and asyncio.
 
-Begin with `request`, which has the steps and runs them on a thread. `tasks` runs them in asyncio, `parallel` runs several steps
-at once, and `pool` has the worker threads.
+Start with `request`, which defines the steps and runs them in a thread. `tasks` runs them in asyncio, `parallel` runs
+several steps concurrently, and `pool` provides the worker threads.
 """

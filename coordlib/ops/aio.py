@@ -1,9 +1,10 @@
 """
-Access to `asyncio` that does not import it in programs that only use threads.
+Lazy access to `asyncio`, so that programs that only use threads never import it.
 
-With `ssl` and `subprocess`, it makes up a tenth of the time of a short script. The modules of the API serve threads and tasks
-alike, so they take `asyncio` from here, and use it only in code that runs in an event loop. The application has imported it by
-then. Code that threads also run calls `running_loop` instead.
+Importing asyncio, which pulls in `ssl` and `subprocess`, takes a tenth of the run time of a short script. The API
+modules serve both threads and tasks, so they import `asyncio` from here and only use it in code that runs in an event
+loop, by which time the application has imported it anyway. Code that may also run in a plain thread calls
+`running_loop` instead.
 """
 
 from __future__ import annotations

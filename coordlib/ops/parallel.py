@@ -1,4 +1,4 @@
-"""I/O of the application, several at once, for one waiting thread."""
+"""Running several blocking I/O steps of the application concurrently, on behalf of one waiting thread."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ from coordlib.ops.pool import WorkerPool
 __all__ = ["Stages", "do_all"]
 
 IDLE_SECONDS: Final = 1.0
-"""How long a helper thread is kept for the next work. Starting one costs as much as the work."""
+"""How long an idle helper thread is kept for reuse. Starting a thread costs about as much as the work that it does."""
 
 Stages: TypeAlias = Generator[None, None, Any]
-"""Blocking I/O that yields after each message it sends, before it waits for the answer. It returns the result."""
+"""Blocking I/O as a generator that yields between sending each message and waiting for its reply, and returns the result."""
 
 Ended: TypeAlias = tuple[Any, Exception | None]
-"""The result of some work, or its error."""
+"""The outcome of a step, as a pair of its result and its exception (None if it succeeded)."""
 
 
 def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
     """
-    Do all at once. Returns the results and errors under the same keys.
+    Run all `steps` concurrently, and return a (result, exception) pair for each of their keys.
 
-    This thread does all steps that have stages, one stage of each in turn. If there are none, it does the first step. Each
-    other step gets a worker thread, with a copy of this context.
+    The calling thread interleaves all steps that are split into stages, or runs the first step if there are none. Every
+    other step runs in a worker thread with a copy of the current context.
 
     Raises:
-        BaseException: The interrupt of this thread, when no step runs any more. The next step may use the same connections.
+        BaseException: The calling thread was interrupted. This is only raised once no step is running any longer, so
+            that the caller can safely reuse the same connections.
     """
     ended: dict[int, Ended] = dict.fromkeys(steps, (None, CoordError("it was interrupted before it ended")))
     own = [place for place, step in steps.items() if not callable(step)] or list(steps)[:1]
@@ -68,7 +69,7 @@ def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
         while running:
             wake.get()
     except BaseException:
-        # A step that has not begun is left out: it may never have reached the pool.
+        # Skip the steps that have not started, because they may never have reached the pool.
         running -= {place for place in others if unclaimed.pop(place, False)}
         while paused := [stages for stages in own_stages if getgeneratorstate(stages) == GEN_SUSPENDED]:
             with suppress(BaseException):
@@ -81,10 +82,10 @@ def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
 
 
 def _interleave(steps: list[Stages]) -> None:
-    """Do one stage of each step in turn, until all have ended."""
+    """Advance the generators in round-robin order until all of them have finished."""
     for _ in zip_longest(*steps):
         pass
 
 
-# No bound: a step must not wait for a thread, because it may hold a lock that the others wait for.
+# The pool is unbounded. A step must never wait for a thread, because it may hold a lock that the running steps need.
 _pool: Final = fork.PerProcess(lambda: WorkerPool("coordlib-io", sys.maxsize, idle_seconds=IDLE_SECONDS))

@@ -1,4 +1,4 @@
-"""The pool of worker threads for all work in the background."""
+"""The thread pool that is used for all background work."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ Work: TypeAlias = Callable[[], None]
 
 
 def join(thread: threading.Thread, timeout_seconds: float) -> None:
-    """Wait for the end of a thread, unless it is this one, or this is a signal handler that interrupts its start."""
+    """Wait for `thread` to finish. Return at once if it is the current thread, or if a signal has interrupted its start."""
     with suppress(RuntimeError):  # raised in both cases
         thread.join(timeout_seconds)
 
 
 def start_thread(function: Callable[[], T], name: str) -> Future[T]:
-    """Call a function on a new daemon thread, with a copy of this context. The future cannot be cancelled."""
+    """Call `function` in a new daemon thread with a copy of the current context. The returned future cannot be cancelled."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
@@ -47,16 +47,16 @@ def _log_bug(error: BaseException) -> None:
 
 class WorkerPool:
     """
-    Daemon threads that are started when work needs them. Work begins in the order in which it was submitted.
+    A pool of daemon threads that are started on demand. Work starts in the order in which it was submitted.
 
-    Thread-safe. A signal handler may use it at every moment, because a worker never waits for the pool's lock.
-    A forked child must make its own pool.
+    The pool is thread-safe. It is also safe to use from a signal handler, because workers never wait for the pool's
+    lock. A forked child must create its own pool.
 
     Args:
-        name: Of each thread. It begins with "coordlib-".
-        threads_max: With 1, work also ends in order.
-        idle_seconds: A thread ends after so long without work. None: it stays until `close`.
-        on_error: Gets every error of the work, also SystemExit. The thread goes on.
+        name: The name of the pool's threads, which should start with "coordlib-".
+        threads_max: The maximum number of threads. If this is 1, work also finishes in order.
+        idle_seconds: How long a thread stays idle before it exits, or None to keep it until `close`.
+        on_error: Called with any exception that the work raises, including SystemExit. The thread keeps running.
     """
 
     def __init__(
@@ -71,7 +71,8 @@ class WorkerPool:
         self._threads_max = threads_max
         self._idle_seconds = idle_seconds
         self._on_error = on_error
-        self._queue: queue.SimpleQueue[Work | None] = queue.SimpleQueue()  # None: the pool is closed
+        # None signals that the pool is closed.
+        self._queue: queue.SimpleQueue[Work | None] = queue.SimpleQueue()
         self._lock = threading.RLock()
         self._threads: set[threading.Thread] = set()
         self._unfinished: list[None] = []  # a counter that needs no lock: `append` and `pop` are atomic
@@ -80,15 +81,15 @@ class WorkerPool:
 
     @property
     def backlog(self) -> int:
-        """The work that was submitted and has not ended yet."""
+        """The number of work items that have been submitted and have not finished yet."""
         return len(self._unfinished)
 
     def submit(self, work: Work) -> None:
         """
-        Queue the work, without waiting for it. A closed pool drops it.
+        Queue `work` and return immediately. If the pool is closed, the work is silently dropped.
 
         Raises:
-            RuntimeError: The pool has no thread, and the system gives it none. The work is not queued.
+            RuntimeError: The pool has no threads and could not start one. The work was not queued.
         """
         with self._lock:
             if self._is_closed:
@@ -96,7 +97,7 @@ class WorkerPool:
             self._unfinished.append(None)
             if len(self._threads) < min(self.backlog, self._threads_max):
                 self._start_thread()
-            self._queue.put(work)  # last: after an interrupt, no work is left without a thread
+            self._queue.put(work)  # done last, so that an interrupt cannot leave queued work without a thread
 
     def _start_thread(self) -> None:
         thread = threading.Thread(target=self._work, name=self._name, daemon=True)
@@ -111,10 +112,12 @@ class WorkerPool:
 
     def close(self, timeout_seconds: float, *, drain: bool = False) -> bool:
         """
-        Take no more work, and wait for the threads within the timeout. Returns whether all have ended. Idempotent.
+        Stop accepting work and wait for the threads to exit. Return True if all of them exited within the timeout.
+
+        It is safe to call this more than once.
 
         Args:
-            drain: Do the work that has not begun yet. Otherwise it is dropped.
+            drain: Run the work that is still queued, instead of dropping it.
         """
         with self._lock:
             if not self._is_closed:
@@ -133,11 +136,11 @@ class WorkerPool:
                     work()
             except BaseException as error:
                 self._on_error(error)
-            del work  # an idle thread keeps nothing alive
+            del work  # do not keep the work's objects alive while idle
             self._unfinished.pop()
 
     def _next_work(self) -> Work | None:
-        """Wait for work. None: this thread is to end."""
+        """Wait for the next work item, or return None if this thread should exit."""
         while True:
             try:
                 work = self._queue.get(timeout=self._idle_seconds)
@@ -150,7 +153,7 @@ class WorkerPool:
                 return work
 
     def _retire(self) -> bool:
-        """Take this idle thread out of the pool, unless a `submit` counts on it."""
+        """Remove the current idle thread from the pool and return True, unless newly submitted work may depend on it."""
         if not self._lock.acquire(blocking=False):
             return False
         try:

@@ -30,7 +30,11 @@ WATCH_SECONDS: Final = 0.25
 
 
 async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
-    """Run an operation in this task. Cancelled, it raises CancelledError; the operation withdraws its request behind that."""
+    """
+    Run an operation in the current task, and return its result.
+
+    If the task is cancelled, this raises CancelledError, and the operation withdraws its request in the background.
+    """
     resume: Callable[[Any], Step] = operation.send
     result: Any = None
     while True:
@@ -40,7 +44,7 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
             returned: T = stop.value
             return returned
         finally:
-            result = None  # an error would keep this frame alive, which is in its traceback
+            result = None  # an exception would form a cycle with this frame through its traceback
         try:
             if isinstance(step, Request) and not step.is_detached:
                 result = await _ask(driver, step)
@@ -58,11 +62,11 @@ def wait_in_loop(
     coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None
 ) -> T:
     """
-    Run a coroutine in the event loop of another thread, with this thread's context, and return its result.
+    Run a coroutine in another thread's event loop, with the calling thread's context, and return its result.
 
     Raises:
         RuntimeError: The loop was closed.
-        TimeoutError: It took longer than `timeout` seconds, and is cancelled.
+        TimeoutError: The coroutine took longer than `timeout` seconds, and has been cancelled.
     """
     try:
         future = asyncio.run_coroutine_threadsafe(coroutine, loop)
@@ -72,11 +76,11 @@ def wait_in_loop(
     try:
         return future.result(timeout)
     finally:
-        future.cancel()  # does nothing if it has ended
+        future.cancel()  # does nothing if it has finished
 
 
 def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
-    """The task is destroyed, because its loop was closed: only submit detached requests."""
+    """Cancel an operation whose task is being destroyed. Its loop is closed, so only detached requests can still be sent."""
     try:
         step = operation.throw(asyncio.CancelledError())
         while isinstance(step, Request) and step.is_detached:
@@ -88,7 +92,7 @@ def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
 
 
 async def _perform(driver: RequestDriver, step: Step) -> Any:
-    """Carry out a step that waits for no reply, and return its result."""
+    """Perform a detached request, a `Do`, a `Pause` or a `Together`, and return its result."""
     if isinstance(step, Request):
         driver.submit(step)
         return b""
@@ -105,7 +109,7 @@ async def _perform(driver: RequestDriver, step: Step) -> Any:
 
 
 async def _ask(driver: RequestDriver, request: Request) -> bytes:
-    """Send a request, and wait for its reply. Raises as `request.run` does."""
+    """Submit a request and wait for its reply. Raise the request's error if it fails or times out."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
     request.loop, request.wake = loop, partial(_resolve, ended)
@@ -135,15 +139,15 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 class _Watch:
     """
-    Wakes the tasks of one event loop whose node is stalled, a moment after their deadlines.
+    A watchdog that wakes the tasks of one event loop shortly after their deadlines if their node is stalled.
 
-    One timer serves the whole loop: a timer for each request would cost more than the request.
+    It uses a single timer for the whole loop, because a timer per request would cost more than the request itself.
     """
 
     __slots__ = ("_is_running", "_requests")
 
     def __init__(self) -> None:
-        # An entry keeps its loop alive. So it is removed when its task stops waiting.
+        # An entry keeps its loop alive, so it must be removed when its task stops waiting.
         self._requests: dict[Request, Callable[[], int]] = {}  # with the clock of its node
         self._is_running = False
 
@@ -170,11 +174,13 @@ _watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch]] = WeakKeyD
 
 async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
     """
+    Run `steps` concurrently, and return their outcomes in order.
+
     Raises:
-        BaseException: What interrupted this task, or one of the steps. All of them have ended then: the next step may
-            use the same connections.
+        BaseException: This task or one of the steps was interrupted. This is only raised once all steps have finished,
+            so that the caller can safely reuse the same connections.
     """
-    loop = asyncio.get_running_loop()  # first: the block of a destroyed task ends without one
+    loop = asyncio.get_running_loop()  # fail early if a destroyed task is unwinding without a loop
     tasks = [asyncio.ensure_future(_begin(driver, step), loop=loop) for step in steps]
     interrupt: BaseException | None = None
     pending = set(tasks)

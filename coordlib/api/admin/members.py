@@ -248,7 +248,7 @@ class Members(_MembersBase):
 
     It is available as `cluster.members`, on both members and clients::
 
-        cluster.members.add("d", "10.0.0.4:7400")
+        cluster.members.add("n4", "tcp://10.0.0.4:7400")
         for member in cluster.members.list():
             print(member.name, member.state, member.is_up)
 
