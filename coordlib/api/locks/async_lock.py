@@ -1,4 +1,4 @@
-"""The asyncio twin of `coordlib.api.locks.lock.Lock`, which runs the same operations in a task."""
+"""The asyncio version of `coordlib.api.locks.lock.Lock`, which runs the same operations in a task."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ class AsyncLock(LockBase, AsyncBlock):
     """
     A `Lock` for asyncio, which is held by a task instead of a thread.
 
-    ```python
-    async with cluster.lock("invoices", timeout=5) as grant:
-        await invoices.put("next", 1042, guard=grant)
-    ```
+    For example::
+
+        async with cluster.lock("invoices", timeout=5) as grant:
+            await invoices.put("next", 1042, guard=grant)
 
     If the task is cancelled while it waits for the lock or releases it, the clean-up continues in the background.
 

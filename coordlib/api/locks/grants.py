@@ -37,10 +37,10 @@ class Grant(ABC):
     """
     The proof that a lock was acquired, returned by `with` and by `acquire()`.
 
-    ```python
-    with cluster.lock("report") as grant:
-        reports.put("latest", build_report(), guard=grant)  # refused if the lock was lost
-    ```
+    For example::
+
+        with cluster.lock("report") as grant:
+            reports.put("latest", build_report(), guard=grant)  # refused if the lock was lost
 
     Its methods only read the local clock and never wait for the cluster. Any thread may call them. Because a process can be
     paused right after a check, protect your writes with `guard=grant`, or send `token` to a store that rejects older tokens.
@@ -64,16 +64,19 @@ class Grant(ABC):
     @property
     @abstractmethod
     def state(self) -> str:
-        """The state as far as this process knows: "held", "suspended", "lost" or "released"."""
+        """The state of the grant as seen by this process: "held", "suspended", "lost" or "released"."""
 
     @property
     def lost(self) -> bool:
-        """Whether the lock was lost, in which case another process may hold it now."""
+        """True if the lock was lost, in which case another process may hold it now."""
         return self.state == GrantState.LOST
 
     @abstractmethod
     def remaining(self) -> float:
-        """Return the number of seconds for which the lock remains held even if the cluster stops answering."""
+        """
+        Return the number of seconds for which the lock is guaranteed to stay held, even if the cluster stops
+        responding.
+        """
 
     @abstractmethod
     def ensure_held(self) -> None:
@@ -96,7 +99,7 @@ class Grant(ABC):
 
     @abstractmethod
     def fence(self) -> Fence:
-        """Return what the cluster checks when this grant is passed as `guard=`. Applications do not need to call this."""
+        """Return the lock name and token that the cluster checks for `guard=grant`. Applications do not need to call this."""
 
 
 GrantCallback = Callable[[Grant], Any]
@@ -122,7 +125,7 @@ class _CallbackThread:
         self.pool = WorkerPool("coordlib-callbacks", 1)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Let the thread exit after the pending callbacks, without waiting for them."""
+        """Let the thread exit once the pending callbacks have run, without waiting for them."""
         self.pool.close(0, drain=True)
 
 

@@ -1,4 +1,4 @@
-"""Operations on a lock that need no acquisition: seeing who holds it, and breaking it."""
+"""Operations that inspect or break a lock without acquiring it."""
 
 from __future__ import annotations
 
@@ -88,7 +88,11 @@ def locked_gen(spec: LockSpec) -> OpGen[bool]:
 
 
 def explain_gen(spec: LockSpec, error: LockTimeout, own_holders: Mapping[int, str]) -> OpGen[None]:
-    """Add to the message of `error` what is in the way. `own_holders` describes the holders in this session, by token."""
+    """
+    Extend the message of a `LockTimeout` with a description of what is blocking the lock.
+
+    `own_holders` maps the tokens held in this session to descriptions of their threads or tasks.
+    """
     query = Locks.obstacle.encode(spec.keys, spec.permits)
     request = Request(RequestKind.QUERY, query, spec.node.clock() + EXPLAIN_TIMEOUT_MS)
     try:
@@ -113,7 +117,7 @@ def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:
 
 
 def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]:
-    """See `Lock.break_`."""
+    """Break a lock and wait for its holders to confirm. Return True if it had any holders. See `Lock.break_`."""
     node, command = spec.node, Locks.seize if force else Locks.revoke
     deadline_ms = FOREVER_MS if timeout is None else node.clock() + wait_ms(timeout)
     tokens = {}

@@ -27,10 +27,11 @@ L = TypeVar("L", Lock, AsyncLock)
 
 class _Reentrant(LockBase):
     """
-    A lock that its owner can enter again, through any reentrant lock object with the same name.
+    A lock that its owner can re-enter, through any reentrant lock object with the same name.
 
-    The thread alone does not identify the owner, because a thread pool or an event loop runs many requests on one thread. So a
-    hold is the caller's own only if it is in the caller's context and was begun by the same thread or task.
+    The thread alone does not identify the owner, because a thread pool or an event loop runs many requests on one
+    thread. A hold therefore only belongs to the caller if it is in the caller's context and was started by the same
+    thread or task.
     """
 
     _nests = True
@@ -68,11 +69,11 @@ class RLock(_Reentrant, Lock):
     """
     A `Lock` that its holder may acquire again, like `threading.RLock`.
 
-    ```python
-    with cluster.rlock("prices"):
-        with cluster.rlock("prices"):  # does not wait
-            ...
-    ```
+    For example::
+
+        with cluster.rlock("prices"):
+            with cluster.rlock("prices"):  # does not wait
+                ...
 
     An inner acquisition sends no request and returns the same grant, or raises `LockLost` if the lock was lost. The options of
     the outermost acquisition apply. Only the holder can release the lock. The holder is the thread that acquired it, or the
@@ -123,10 +124,10 @@ class Semaphore(_Counting, Lock):
     """
     A `Lock` that admits several holders at once, like `threading.BoundedSemaphore`.
 
-    ```python
-    with cluster.semaphore("calls-to-the-bank", 10):
-        ...
-    ```
+    For example::
+
+        with cluster.semaphore("calls-to-the-bank", 10):
+            ...
 
     Each permit is a grant with its own token, and becomes free again if its process dies. If processes disagree on the number
     of permits, the smallest number among the holders and the caller applies.
@@ -180,7 +181,7 @@ class _RWLockBase(Generic[L]):
         return self._reader
 
     def write(self) -> L:
-        """Return the lock for the writer."""
+        """Return the exclusive lock for writers."""
         return self._writer
 
 
@@ -188,13 +189,13 @@ class RWLock(_RWLockBase[Lock]):
     """
     A lock that admits either any number of readers or one writer.
 
-    ```python
-    catalogue = cluster.rwlock("catalogue")
-    with catalogue.read():
-        ...
-    with catalogue.write():
-        ...
-    ```
+    For example::
+
+        catalogue = cluster.rwlock("catalogue")
+        with catalogue.read():
+            ...
+        with catalogue.write():
+            ...
 
     Readers and writers wait in the same queue, so neither can starve. A reader cannot become the writer without releasing the
     lock first.

@@ -155,7 +155,7 @@ class Acquisition(Grant):
             self._callbacks = GrantCallbacks(spec.node, spec.on_lost, spec.on_suspended)
 
     def repeat(self) -> Acquisition:
-        """Return a new acquisition with the same arguments."""
+        """Return a fresh, unstarted acquisition of the same lock, with the same timeout and owner."""
         return Acquisition(self.spec, self.timeout, self.owner)
 
     @property
@@ -167,7 +167,7 @@ class Acquisition(Grant):
     # -- acquiring
 
     def limit_wait(self, limit_ms: int) -> bool:
-        """Give up after `limit_ms` at the latest, or without queueing if it is 0. Return True if that shortens the wait."""
+        """Wait at most `limit_ms` for the lock, or do not queue if it is 0. Return True if this shortens the wait."""
         deadline_ms = self._node.clock() + limit_ms
         if deadline_ms >= self.deadline_ms:
             return False
@@ -175,7 +175,10 @@ class Acquisition(Grant):
         return True
 
     def reuse_for(self, request: Acquisition) -> None:
-        """Serve another request for the same lock: restart the ttl, and adopt its callbacks unless a block is still open."""
+        """
+        Reuse this grant to satisfy `request`. This restarts the ttl, and adopts the request's callbacks if no hold is
+        open.
+        """
         if self.spec.ttl_ms is None:
             self.ensure_held()
         else:
@@ -185,9 +188,10 @@ class Acquisition(Grant):
 
     def acquire_gen(self) -> OpGen[None]:
         """
-        Ask for the lock until it is granted or the deadline passes, trying again after an outage or in a new session.
+        Request the lock until it is granted or the deadline passes, retrying after an outage or a session expiry.
 
-        Raises `LockTimeout`, `LockCancelled`, or an error of `Lock.acquire`. The request is withdrawn after any error.
+        This may raise `LockTimeout`, `LockCancelled`, or any error of `Lock.acquire`. The request is withdrawn after
+        any error.
         """
         is_in_doubt = False  # whether an earlier request may hold the lock until its withdrawal arrives
         while True:
@@ -220,7 +224,7 @@ class Acquisition(Grant):
         return self._node.clock() < self.deadline_ms
 
     def attempt_gen(self) -> OpGen[None]:
-        """Take one place in the queue and wait there, without retrying."""
+        """Make a single attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors."""
         try:
             self._become_held((yield from self._request_token_gen()))
         except BaseException:
@@ -372,7 +376,7 @@ class Acquisition(Grant):
     # -- holding: calls from the node thread
 
     def session_changed(self, state: SessionState) -> None:
-        """See `GrantListener`."""
+        """Notify the holder if its session has been suspended or lost. This is called in the node thread."""
         with self._mutex:
             if self._state is not _State.HELD:
                 return
@@ -382,7 +386,7 @@ class Acquisition(Grant):
             self._report(GrantState.LOST, "lost, because its session has expired")
 
     def broken(self) -> None:
-        """See `GrantListener`."""
+        """Mark the grant as lost because the lock was broken, and release it. This is called in the node thread."""
         with self._mutex:
             if self._state is not _State.HELD:
                 return
@@ -391,7 +395,7 @@ class Acquisition(Grant):
         self._report(GrantState.LOST, "lost, because it was broken")
 
     def _check_ttl(self, request: Request, ttl_ms: int, now: int) -> int:
-        """Return when to check again, as `Expiry` describes. Returning `now` makes the node thread release the lock."""
+        """Expire the grant if its ttl has run out. Return the time of the next check, or `now` to release (see `Expiry`)."""
         with self._mutex:
             is_pending = self._state in (_State.REQUESTED, _State.QUEUED)
             has_session = request.view is None or request.view.state < SessionState.LOST
@@ -430,7 +434,7 @@ class Acquisition(Grant):
         return user in self._users
 
     def retain(self, user: Hold | LockKeeper) -> bool:
-        """Keep the lock until `user` is dropped. Return False if it has already been released."""
+        """Keep the lock held until `drop(user)` is called. Return False if the lock has already been released."""
         with self._mutex:
             if self._state in (_State.RELEASING, _State.RELEASED):
                 return False
@@ -440,9 +444,9 @@ class Acquisition(Grant):
 
     def drop(self, user: Hold | LockKeeper) -> int | None:
         """
-        Undo `retain`. Return the number of remaining users, or None if `user` was not one of them.
+        Undo `retain(user)`, and return the number of remaining users, or None if `user` was not retaining the lock.
 
-        After 0, the grant reports "released", and the caller must run `release_gen` or call `abandon`.
+        If the result is 0, the grant now reports "released", and the caller must run `release_gen` or call `abandon`.
         """
         with self._mutex:
             if user not in self._users:
@@ -477,7 +481,7 @@ class Acquisition(Grant):
         return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
 
     def _confirm_release(self) -> None:
-        """Record that the cluster has answered `_release_request`."""
+        """Mark the acquisition as released, after the cluster has confirmed the release."""
         self._retire()
         self._state = _State.RELEASED
 
@@ -506,7 +510,10 @@ class Acquisition(Grant):
             self._node.submit(PiggybackedCommand(self._release_command(self._request.sequence), self.session))
 
     def _retire(self) -> None:
-        """Stop receiving calls from the node thread. This runs at least once for each request that was granted."""
+        """
+        Unregister this grant from its session's notifications. This runs at least once for each request that was
+        granted.
+        """
         if self._request.view is not None:
             self._request.view.grants.pop(self._request.sequence, None)
 
@@ -550,17 +557,20 @@ def cancel_task(grant: Grant) -> None:
 
 
 class LockKeeper(Protocol):
-    """A transaction, as locks see it. It retains the locks that are used inside it until it has finished."""
+    """The interface through which locks use a transaction, which retains the locks used inside it until it has finished."""
 
     @property
     def is_open(self) -> bool:
-        """Whether it still takes locks."""
+        """True if the transaction can still retain new locks."""
 
     def applies_to(self, node: Node) -> bool:
         """Return True if the caller is inside this transaction, and it belongs to the cluster object of `node`."""
 
     def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
-        """Begin `hold` on an acquisition of this lock that the transaction already has, or else on `acquisition`."""
+        """
+        Start `hold`, reusing the transaction's existing grant of this lock if it has one and running `acquisition` if
+        not.
+        """
 
     def keep(self, acquisition: Acquisition) -> None:
         """Retain an acquisition until the transaction has finished."""
@@ -572,7 +582,7 @@ _context_holds: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds",
 
 
 def enter_keeper(keeper: LockKeeper) -> None:
-    """Offer the locks of the current context to `keeper`, for as long as it is open."""
+    """Register `keeper` in the current context, so that it retains the locks that are used there while it is open."""
     _keepers.set((*[other for other in _keepers.get() if other.is_open and other is not keeper], keeper))
 
 
@@ -584,19 +594,19 @@ def _current_keeper(node: Node) -> LockKeeper | None:
 
 
 def context_holds() -> list[Hold]:
-    """Return the holds that the caller is inside of, oldest first. A task inherits those of the code that created it."""
+    """Return the active lock holds of the current context, oldest first. A task inherits the holds of its creator."""
     holds = [reference() for reference in _context_holds.get()]
     return [hold for hold in holds if hold is not None and (hold.is_block or hold.is_open)]
 
 
 class Hold:
     """
-    One use of an acquisition by the application.
+    One use of an acquired lock by the application: either a `with` block or a successful call of `acquire()`.
 
     Attributes:
-        lock: The object through which it was acquired.
-        owner: The thread or task that began it.
-        is_block: Whether a `with` block is running that will end it.
+        lock: The lock object through which the lock was acquired.
+        owner: The thread or task that started the hold.
+        is_block: True while a `with` block is running that will end the hold.
     """
 
     def __init__(
@@ -609,7 +619,7 @@ class Hold:
 
     @property
     def is_open(self) -> bool:
-        """Whether it still has to be released, which is true even if the lock was lost."""
+        """True if this hold has not been released yet, even if the lock was lost."""
         return self.acquisition.is_used_by(self)
 
     def describe(self) -> str:
@@ -618,7 +628,7 @@ class Hold:
         return "this process" if self.owner is None else f"this process (task {self.owner.get_name()!r})"
 
     def begin(self, acquisition: Acquisition) -> None:
-        """Start using `acquisition`. A block begins again if its lock is released and acquired inside it."""
+        """Attach this hold to `acquisition`. This is called again if the lock is released and reacquired inside a block."""
         if acquisition is not self.acquisition:
             if self.is_open:
                 self.abandon()  # the lost grant that this one replaces
@@ -631,7 +641,9 @@ class Hold:
         """
         End this hold, and release the lock if nothing else uses it. Return False if the hold had already ended.
 
-        Raises `LockLost` if the lock was lost, and `ForkedError` if it belongs to the parent process.
+        Raises:
+            LockLost: The lock had been lost.
+            ForkedError: The lock belongs to the parent process.
         """
         acquisition = self.acquisition
         if acquisition.session.state is SessionState.INHERITED:
@@ -657,7 +669,7 @@ class Hold:
         return True
 
     def abandon(self) -> None:
-        """End this hold without waiting or raising. It can be repeated."""
+        """End this hold without waiting for the cluster or raising. It is safe to call this more than once."""
         if self.acquisition.session.state is not SessionState.INHERITED:
             self.acquisition.drop(self)
             self.acquisition.abandon()
@@ -760,7 +772,10 @@ class LockBase:
             self._pending.pop(new, None)
 
     def _explain_gen(self, error: LockTimeout) -> OpGen[None]:
-        """Ask the cluster why the lock was not granted, which is only worth a request if the caller will see the error."""
+        """
+        Add the current holder to the message of `error`. This costs a request, so only use it for errors that are
+        raised.
+        """
         grants = list(self._node.driver.view.grants.values())
         holds = [hold for grant in grants if isinstance(grant, Acquisition) for hold in grant.holds]
         return inspection.explain_gen(
@@ -768,11 +783,14 @@ class LockBase:
         )
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
-        """Return an acquisition that the caller already has and may enter again. Only a reentrant lock has one."""
+        """Return the caller's existing acquisition if the lock is reentrant and already held by it, or None otherwise."""
         return None
 
     def _vacant_block(self, owner: Owner) -> Hold | None:
-        """Return a running block of the caller whose lock was released or lost. That block takes over a new acquisition."""
+        """
+        Return the caller's running `with` block whose lock was released or lost, if any, so that it can adopt a new
+        grant.
+        """
         for hold in self._own_holds(owner):
             if hold.is_block and (not hold.is_open or (hold.acquisition.lost and not self._nests)):
                 return hold
@@ -829,7 +847,7 @@ class LockBase:
         raise NotHolder(f"lock {self.name!r} cannot be released, because the caller does not hold it")
 
     def _warn_of_early_release(self) -> None:
-        """Warn if a framework has work to commit that the lock would not cover. A transaction would keep the lock for it."""
+        """Warn if the lock is about to be released before a framework, such as Django, has committed its pending work."""
         for framework in frameworks:
             if (why := framework.explain_early_release()) and _current_keeper(self._node) is None:
                 # Between here and the application are the operation, two drivers and the lock's own method.
@@ -837,9 +855,10 @@ class LockBase:
 
     def _claim_block(self) -> Hold:
         """
-        Return the hold of the block that is being left: the caller's innermost one.
+        Remove and return the hold of the `with` block that is being exited, which is the caller's innermost block.
 
-        A thread pool may leave a block on another thread than it entered it, and then the oldest block is chosen.
+        A thread pool may exit a block on a different thread from the one that entered it. In that case, the oldest
+        block is used.
         """
         caller, blocks = self._caller(), list(self._blocks)
         for hold in [*[hold for hold in reversed(blocks) if hold.owner is caller], *blocks]:
@@ -865,10 +884,10 @@ class Lock(LockBase):
     """
     A lock that has at most one holder in the whole cluster.
 
-    ```python
-    with cluster.lock("invoices", timeout=5) as grant:
-        invoices.put("next", 1042, guard=grant)
-    ```
+    For example::
+
+        with cluster.lock("invoices", timeout=5) as grant:
+            invoices.put("next", 1042, guard=grant)
 
     Waiters are served in the order in which they arrive. The lock is not reentrant, so a second acquisition waits even if it
     comes from the same thread. Threads may share a lock object. The lock belongs to the session of this process: if the

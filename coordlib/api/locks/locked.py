@@ -22,10 +22,10 @@ T = TypeVar("T")
 
 
 class _SingleUse(LockBase):
-    """A lock object that serves one block, so that everything it holds can be released when the block ends."""
+    """A lock object that is used for a single block, so that everything it holds can be released when the block ends."""
 
     def try_enter_gen(self) -> OpGen[Grant | None]:
-        """Enter the block, or return None if the lock is busy."""
+        """Acquire the lock for a `with` block and return the grant, or return None if the lock is busy."""
         try:
             return (yield from self._acquire_gen(self._spec.timeout, is_block=True))
         except LockTimeout:
@@ -84,11 +84,11 @@ class TryLock(_TryLockBase[_CallLock]):
     """
     A context manager that returns the grant of a lock, or None if the lock is busy.
 
-    ```python
-    with cluster.try_lock("sync") as grant:
-        if grant:
-            synchronize()
-    ```
+    For example::
+
+        with cluster.try_lock("sync") as grant:
+            if grant:
+                synchronize()
 
     The block runs in both cases, so it must check the result. `Cluster.try_lock` lists the errors.
 
@@ -123,7 +123,7 @@ class AsyncTryLock(_TryLockBase[_AsyncCallLock], AsyncBlock):
 
 
 class SkippingDecorator(Protocol):
-    """The type of `locked(..., if_held="skip")`, after which a function may also return None."""
+    """The type of the decorator `locked(..., if_held="skip")`, which adds None to the function's return type."""
 
     @overload
     def __call__(
@@ -137,7 +137,7 @@ class SkippingDecorator(Protocol):
 def locked(
     node: Node, name: LockName, if_held: str, timeout: float | None, ttl: float | None, *, needs_async: bool
 ) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
-    """See `Cluster.locked`."""
+    """Return a decorator that holds a lock during each call of a function. This implements `Cluster.locked`."""
     if if_held not in ("wait", "skip"):
         raise UsageError(f"if_held must be 'wait' or 'skip'; got {if_held!r}")
     skips = if_held == "skip"

@@ -35,11 +35,11 @@ class LockOptions(TypedDict, total=False):
 
 class LockSpec(NamedTuple):
     """
-    What a lock object asks the cluster for.
+    The validated name and options of a lock.
 
     Attributes:
-        node: The shard that has the lock.
-        name: The name in messages.
+        node: The shard that manages the lock.
+        name: The name to show in messages.
         keys: The encoded names, sorted. Only a multilock has more than one.
         permits: The maximum number of simultaneous holders: 1 for a lock, `SHARED` for a reader.
         timeout: The default time to wait for other holders, in seconds.
@@ -57,7 +57,7 @@ class LockSpec(NamedTuple):
 
 
 class _TimeoutTooLarge(ConfigError, OverflowError):
-    """Also an OverflowError, because that is what `threading.Lock` raises."""
+    """Raised when a lock's timeout is too large. It is also an OverflowError, for compatibility with `threading.Lock`."""
 
 
 def lock_spec(
@@ -71,7 +71,7 @@ def lock_spec(
     on_lost: GrantCallback | None = None,
     on_suspended: GrantCallback | None = None,
 ) -> LockSpec:
-    """Validate the arguments of a lock with one name. Raise `UsageError` if one of them is invalid."""
+    """Validate the arguments of a single lock and return its `LockSpec`. Raise `UsageError` if an argument is invalid."""
     key = encode_name(name, "lock")
     name = key.decode()  # a plain str, even if it was an enum
     if type(permits) is not int or not 1 <= permits <= SHARED:
@@ -96,7 +96,7 @@ def lock_spec(
 
 
 def multilock_spec(node: Node, names: Iterable[str], **options: Unpack[LockOptions]) -> LockSpec:
-    """Validate the arguments of a multilock. Raise `UsageError` if one of them is invalid."""
+    """Validate the arguments of a multilock and return its `LockSpec`. Raise `UsageError` if an argument is invalid."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
         raise UsageError(f"multilock takes a list of names; got {names!r}")
     by_key = dict(sorted((encode_name(name, "lock"), plain_name(name)) for name in names))

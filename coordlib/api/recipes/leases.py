@@ -114,12 +114,12 @@ class Lease(_LeaseBase):
     """
     An exclusive claim on a name, which one process can acquire and another can release.
 
-    ```python
-    if grant := cluster.lease("rebuild-index").acquire(ttl=600):
-        rebuild_index.delay(grant.key)
+    For example::
 
-    cluster.lease("rebuild-index").release(key)  # in the worker
-    ```
+        if grant := cluster.lease("rebuild-index").acquire(ttl=600):
+            rebuild_index.delay(grant.key)
+
+        cluster.lease("rebuild-index").release(key)  # in the worker
 
     Unlike a lock, a lease does not belong to a process. It survives the exit or the crash of the process that acquired it, and
     ends only when it is released or its ttl runs out. It has no queue, and its holder is not notified when it expires. A lease

@@ -52,7 +52,7 @@ log = logging.getLogger("coordlib")
 POLL_SECONDS: Final = 1.0
 
 SEARCH_EVERY_MS: Final = 5_000
-"""Only a search may find the branch of a dead process. That must happen within 10 s, even if it takes two searches."""
+"""The interval between searches. A dead process's branch must be found within 10 s, even if that takes two searches."""
 
 SEARCH_AGAIN_MS: Final = 2_000
 """The interval for a resource that has branches in doubt, or that could not be reached."""
@@ -78,9 +78,10 @@ def _log_failure(error: BaseException) -> None:
 
 class _FinishedBranches:
     """
-    The branches that the log may forget. They are sent in batches, because each command costs as much as a decision.
+    A queue of finished branches that the log can forget. They are sent in batches, because a command costs as much as a
+    decision.
 
-    If this process dies with a batch, or cannot send it, the sweeps of other processes find those branches.
+    If this process dies or cannot send a batch, the sweeps of other processes find those branches.
     """
 
     def __init__(self, node: Node, count: Callable[[str], None]) -> None:
@@ -130,7 +131,7 @@ class _FinishedBranches:
 
 
 class _SearchState:
-    """What the agent remembers about the searches of one resource."""
+    """The schedule and the latest result of the recovery searches in one resource."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()  # so that an older search cannot overwrite the result of a newer one
@@ -141,7 +142,8 @@ class _SearchState:
 
 class RecoveryAgent:
     """
-    The agent of one process. It implements `coordlib.txn.recovery.Recovery`. Thread-safe.
+    The thread-safe background agent that finishes and recovers transactions. It implements
+    `coordlib.txn.recovery.Recovery`.
 
     Attributes:
         resources: The registered resources, by name.
@@ -175,7 +177,7 @@ class RecoveryAgent:
     # -- resources
 
     def register(self, resource: Resource) -> None:
-        """Search a resource from now on. Raise `UsageError` if another one has its name."""
+        """Start searching `resource` for prepared branches periodically. Raise `UsageError` if its name is already taken."""
         with self._lock:
             if self.resources.setdefault(resource.name, resource) is not resource:
                 raise UsageError(f"another resource named {resource.name!r} is already registered here")
@@ -183,7 +185,7 @@ class RecoveryAgent:
         self.start()
 
     def check_registered(self, resource: Any) -> None:
-        """Raise `UsageError` unless the resource is registered, because nothing would recover its branches."""
+        """Raise `UsageError` if `resource` is not registered, because its branches could then never be recovered."""
         name = getattr(resource, "name", "")
         if self.resources.get(name) is not resource:
             self._node.register_now(resource)
@@ -195,7 +197,7 @@ class RecoveryAgent:
     # -- transactions
 
     def began(self, gtid: bytes) -> None:
-        """Make searches skip this transaction until `ended` is called."""
+        """Mark a transaction as running, so that recovery leaves it alone until `ended` is called."""
         self._running.add(gtid)
 
     def ended(self, gtid: bytes) -> None:
@@ -249,7 +251,7 @@ class RecoveryAgent:
             self._flush()  # a lock may be waiting for its branches
 
     def stats(self) -> dict[str, Any]:
-        """Return the counters of this process's transactions, and the number that it knows to be in doubt."""
+        """Return this process's transaction counters, including the number of transactions that are known to be in doubt."""
         waiting = {doubt.branch.gtid for search in list(self._searches.values()) for doubt in search.in_doubt}
         if self.service_branches is not None:
             waiting.update(self.service_branches.prepared())
@@ -268,7 +270,7 @@ class RecoveryAgent:
         self._helpers.submit(function)
 
     def run_later(self, operation: OpGen[None], loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """Run an operation in a task of `loop`, or on a thread if there is no such loop any more."""
+        """Run an operation in the background: as a task in `loop`, or in a worker thread if `loop` is None or closed."""
         if loop is not None:
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._start_task, operation)
@@ -288,7 +290,7 @@ class RecoveryAgent:
     # -- the thread
 
     def start(self) -> None:
-        """Start the agent's thread, or wake it."""
+        """Start the agent's thread, or wake it if it is already running."""
         with self._lock:
             if self._thread is None and not self._is_closed:
                 self._thread = threading.Thread(target=self._work, name="coordlib-transactions", daemon=True)
@@ -349,11 +351,11 @@ class RecoveryAgent:
     # -- searches and sweeps
 
     def sweep(self) -> None:
-        """Forget the branches that have finished, if they were already pending at the previous sweep."""
+        """Remove finished branches from the log's records, if they were already pending at the previous sweep."""
         self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
 
     def recover(self) -> None:
-        """Search every resource now. Raises as `search` does."""
+        """Search all registered resources for prepared branches now, and finish them. See `search` for the errors."""
         for resource in list(self.resources.values()):
             if not self._is_closed:
                 self.search(resource)
@@ -401,7 +403,11 @@ def _log_search(resource: Resource, search: _SearchState, error: str) -> None:
 
 
 def _log_in_doubt(resource: Resource, before: Sequence[InDoubt], now: Sequence[InDoubt]) -> None:
-    """Warn about branches that two searches in a row have found. Under load, a single one finds some that are just voting."""
+    """
+    Warn about the branches that were in doubt in two consecutive searches.
+
+    One search is not enough, because under load it also finds branches that are merely in the middle of voting.
+    """
     seen = {doubt.branch for doubt in before}
     for doubt in now:
         if doubt.branch in seen:

@@ -41,7 +41,11 @@ _NO_CHANGES: Final = (
 
 
 class _Callee:
-    """The scope and the locks of one call. Maps are read-only, because changes would have to travel back to the initiator."""
+    """
+    The transaction scope and locks of one incoming call.
+
+    Maps are read-only in a callee, because changes would have to be sent back to the initiator.
+    """
 
     owns_scope = True
 
@@ -57,7 +61,7 @@ class _Callee:
 
 
 class ServiceCallee(_Callee):
-    """The finisher of one call of a hosted service. It leaves the branch open for further calls and for the vote."""
+    """The `Finisher` for one call of a hosted service. It leaves the branch open for further calls and for the vote."""
 
     def __init__(self, node: Node, branch: ServiceBranch) -> None:
         super().__init__(node, branch, ScopeRole.SERVICE, is_async=False)
@@ -81,12 +85,12 @@ class ServiceCallee(_Callee):
 
 class HttpCallee(_Callee):
     """
-    The finisher of a request that carries an exported transaction. It prepares the branch and votes.
+    The `Finisher` for a request that carries an exported transaction. It prepares the branch and votes.
 
     Args:
         session: The session to which the outcome will be sent.
-        send_vote: Receives the vote, at the end of the block.
-        loop: The event loop for the hooks of an `AsyncCluster`.
+        send_vote: Called with the vote at the end of the block.
+        loop: The event loop in which the hooks of an `AsyncCluster` run.
     """
 
     def __init__(
@@ -111,7 +115,7 @@ class HttpCallee(_Callee):
         branches.add(branch)
 
     def fail(self, why: BaseException | str) -> None:
-        """See `Transaction.fail`."""
+        """Record that the request has failed, so that it votes no if it has written anything. See `Transaction.fail`."""
         if isinstance(why, BaseException):
             self._branch.has_conflict |= self._coordinator.is_conflict(why)
             why = f"{type(why).__name__}: {text_of_error(why)}"
@@ -128,7 +132,7 @@ class HttpCallee(_Callee):
             self._branch.doom(self._failure)  # a flush may have stopped halfway
             raise
         if self._locks.collect() or self.scope.has_outcome_hooks:
-            # Locks and hooks wait for the outcome, which only a branch that votes yes is told.
+            # Locks and hooks need the outcome, which is only sent to branches that vote yes.
             self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session))
 
     def finish_gen(self) -> OpGen[None]:

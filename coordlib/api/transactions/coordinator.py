@@ -20,11 +20,11 @@ CAUSES_MAX: Final = 8
 
 class Coordinator:
     """
-    Assigns transaction ids, and recognizes conflicts. Thread-safe.
+    A thread-safe component that assigns transaction ids and recognises conflicts.
 
     Attributes:
-        agent: Does the background work, and knows the registered resources.
-        context: What the commit protocol needs from this process.
+        agent: The background agent, which also keeps the registered resources.
+        context: The clock, callbacks and counters that the commit protocol needs from this process.
     """
 
     def __init__(self, node: Node) -> None:
@@ -35,7 +35,10 @@ class Coordinator:
         self._naming = threading.RLock()
 
     def ensure_gtid_gen(self, scope: Scope) -> OpGen[None]:
-        """Give a transaction a gtid, unless it has one. Participants need it to ask for the outcome."""
+        """
+        Assign a global id to the transaction if it does not have one yet. Participants need the id to query the
+        outcome.
+        """
         scope.check_active()
         work = scope.work
         if work.gtid:
@@ -51,7 +54,7 @@ class Coordinator:
                 self.agent.began(gtid)
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Return True if another transaction changed or locked the same data, so that running again may succeed."""
+        """Return True if `error` was caused by a conflict with another transaction, so that a retry may succeed."""
         if isinstance(error, IndeterminateError):
             return False  # it may have committed, and another run would then do the work twice
         if isinstance(error, BaseExceptionGroup):

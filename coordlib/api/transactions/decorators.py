@@ -40,10 +40,11 @@ _NOT_RUN_AGAIN: Final = (
 
 class Transactional:
     """
-    The decorator with its options.
+    The decorator that `Cluster.transactional` returns, which runs a function in a transaction and retries it after a
+    conflict.
 
     Args:
-        retries: The maximum number of further runs after a conflict. None means until the timeout, unless an ORM takes part.
+        retries: The maximum number of retries. None retries until the timeout, or not at all if an ORM takes part.
     """
 
     def __init__(self, node: Node, retries: int | None, options: Options, *, is_async: bool) -> None:
@@ -103,12 +104,15 @@ class Transactional:
 
 class _Call:
     """
-    One call of a decorated function, with all of its runs. `coordlib.api.core.turns` explains turns and their subjects.
+    The state of one call of a `@transactional` function, across all its retries.
+
+    See `coordlib.api.core.turns` for how conflicting calls take turns, and for the subjects that they queue on.
 
     Args:
-        subject: What the function conflicts over when the cause is unknown, as with a conflict in a database.
-        unwritten: The subjects that this function only read the last time it had a turn. All its calls share this set, and do
-            not wait for a turn when they read one of them. Readers cannot conflict, so queueing would only slow them down.
+        subject: The subject to queue on when the cause of a conflict is unknown, as with a conflict in a database.
+        unwritten: The subjects that this function read but did not write the last time it had a turn. All its calls
+            share this set, and do not wait for a turn when they read one of them. Readers cannot conflict, so queueing
+            would only slow them down.
     """
 
     def __init__(self, decorator: Transactional, subject: Part, unwritten: set[Part]) -> None:
@@ -147,7 +151,7 @@ class _Call:
         return finisher
 
     def lock_steps(self) -> list[tuple[Node, OpGen[None]]]:
-        """Return the operations that take the locks of earlier runs, in the order of their names, each with its node."""
+        """Return (node, operation) pairs that reacquire the locks needed by earlier attempts, ordered by lock name."""
         if self._initiator is None:
             return []
         locks = self._initiator.locks
@@ -155,11 +159,11 @@ class _Call:
 
     def should_run_again(self, error: Exception) -> bool:
         """
-        Return True if another run may succeed where this one raised `error`.
+        Return True if the attempt that raised `error` should be retried.
 
         Raises:
-            VoteMissing: A callee may have committed on its own, so a definite error would be untrue.
-            Exception: The previous conflict, if it left this run too little time.
+            VoteMissing: A callee may have committed independently, so it would be wrong to raise a definite error.
+            Exception: The previous attempt's conflict, if it left this attempt too little time.
         """
         if self._initiator is None:
             return False  # an outer transaction has to run again as a whole
@@ -183,13 +187,13 @@ class _Call:
 
     @property
     def driver(self) -> RequestDriver:
-        """The driver for `wait_gen`, which reaches the shard of the last run."""
+        """The request driver for `wait_gen`, which sends to the shard that the last attempt used."""
         assert self._initiator is not None
         shard = self._initiator.scope.buffer.shard
         return sender(self._node, lambda: shard)
 
     def wait_gen(self) -> OpGen[None]:
-        """Wait until the next run has its turn. Raise the last conflict if the timeout expires first."""
+        """Wait for this call's turn to retry. Raise the last conflict if the timeout expires first."""
         assert self._initiator is not None and self._conflict is not None
         if self._locks.caused_conflict:
             return  # the next run waits for its locks instead
@@ -204,7 +208,7 @@ class _Call:
             raise self._conflict
 
     def end(self) -> None:
-        """Clean up after the last run, even if it was interrupted at the edge of its block, and pass the turn on."""
+        """Clean up after the last attempt, even if it was interrupted, and let the next waiting call take its turn."""
         if self._lifecycle is not None:
             self._lifecycle.abandon()
         self._lifecycle = self._conflict = None  # both refer back to this object

@@ -25,7 +25,7 @@ __all__ = ["AutoEnlister", "aenlist", "enlist"]
 
 
 def enlist(scope: Scope, resource: Any, using: Any) -> Any:
-    """See `Transaction.enlist`."""
+    """Add `resource` to the transaction, and return its connection or session. This implements `Transaction.enlist`."""
     using = _resolve(resource, using)
     scope.node.run(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_or_adopt(scope, resource, using)) is not None:
@@ -41,7 +41,7 @@ def enlist(scope: Scope, resource: Any, using: Any) -> Any:
 
 
 async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
-    """See `AsyncTransaction.enlist`."""
+    """Add `resource` to the transaction, and return its connection or session. This implements `AsyncTransaction.enlist`."""
     using = _resolve(resource, using)
     await scope.node.arun(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_or_adopt(scope, resource, using)) is not None:
@@ -64,7 +64,10 @@ async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
 
 
 class AutoEnlister:
-    """The caller's transaction, for a resource that joins it automatically. See `txn.resources.orm.CurrentTransaction`."""
+    """
+    The view of the current transaction that lets an ORM enlist automatically. See
+    `txn.resources.orm.CurrentTransaction`.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
@@ -104,7 +107,12 @@ def _resolve(resource: Any, using: Any) -> Any:
 
 
 def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Any:
-    """Return the result of `enlist` if no branch has to be opened: `resource` takes part already, or is itself a branch."""
+    """
+    Handle the cases of `enlist` in which no branch has to be opened.
+
+    Return the existing connection if `resource` is already enlisted. If `resource` is itself a branch, enlist and
+    return it. Otherwise, return None.
+    """
     if using is None:
         raise UsageError(
             "`using` is None: give an open connection, or leave it out. For Django's ORM, register "
@@ -169,7 +177,11 @@ def _add(scope: Scope, branch: Branch) -> Branch:
 
 
 def _open_on_own_connection_gen(open_branch: Callable[[], Branch]) -> OpGen[Branch]:
-    """Open a branch on a thread. A cancelled task waits for the rollback, because it may use the connection again."""
+    """
+    Open a branch on the application's own connection, in a worker thread.
+
+    If the task is cancelled, this waits for the rollback, because the application may reuse the connection immediately.
+    """
     opened: list[Branch] = []
     try:
         yield Do(lambda: opened.append(open_branch()))

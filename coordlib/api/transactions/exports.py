@@ -58,7 +58,7 @@ _OWN_ROWS: Final = (
 
 
 class _Keys:
-    """The component that holds the keys for headers and votes."""
+    """The component that holds the keys for signing transaction headers and votes."""
 
     def __init__(self, node: Node) -> None:
         settings = node.observer_settings
@@ -80,11 +80,11 @@ class ExportedCall:
     """
     One request that carries a transaction. The transaction can commit only if this call receives a vote that allows it.
 
-    ```python
-    with cluster.export_transaction("Reserve") as call:
-        response = send(request, call.header, timeout=call.timeout)
-        call.receive(response.vote)
-    ```
+    For example::
+
+        with cluster.export_transaction("Reserve") as call:
+            response = send(request, call.header, timeout=call.timeout)
+            call.receive(response.vote)
 
     If the request fails because the transaction has timed out, the `with` block raises `TransactionAborted` instead.
 
@@ -118,10 +118,13 @@ class ExportedCall:
 
     def receive(self, vote: str | None) -> None:
         """
-        Record the vote from the response, or None if it had none. After a vote of no this returns, and the commit raises.
+        Record the callee's vote from the response. Pass None if the response had no vote.
+
+        If the callee voted no, this method returns normally and the commit raises instead.
 
         Raises:
-            VoteMissing: There is no authentic vote for this call. The transaction aborts, but the callee may have committed.
+            VoteMissing: There is no authentic vote for this call. The transaction aborts, but the callee may have
+                committed.
             TransactionConflict: The callee had a conflict. `transactional` runs the transaction again.
             TransactionAborted: The transaction has timed out.
             UsageError: The transaction has ended, or this call already has its vote.
@@ -155,9 +158,9 @@ class ExportedCall:
 
 
 def export_gen(scope: Scope | None, name: str) -> OpGen[ExportedCall]:
-    """See `Cluster.export_transaction`."""
+    """Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`."""
     if scope is None:
-        raise UsageError("there is no transaction to export: call this inside of one")
+        raise UsageError("there is no transaction to export: call this inside a transaction")
     node, work = scope.node, scope.work
     scope.buffer.check_open()
     yield from node.component(Coordinator).ensure_gtid_gen(scope)
@@ -172,7 +175,7 @@ def export_gen(scope: Scope | None, name: str) -> OpGen[ExportedCall]:
 
 
 def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
-    """Return the vote in `text`, or None unless it is authentic and answers this header."""
+    """Decode the vote in `text`. Return None if it is not authentic or does not belong to `header`."""
     try:
         return CalleeVote(*unseal(node.component(_Keys).all, CalleeVote, text, header))
     except AuthenticationError:
@@ -183,7 +186,7 @@ def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
 
 
 def join_gen(kind: type[C], node: Node, text: str, name: str) -> OpGen[C]:
-    """See `Cluster.join_transaction`."""
+    """Verify the header `text`, and return a transaction object that joins the caller. See `Cluster.join_transaction`."""
     keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
     header = Header(*unseal(keys, Header, text, name))
     arrived_ms = node.clock()
@@ -217,7 +220,7 @@ def join_gen(kind: type[C], node: Node, text: str, name: str) -> OpGen[C]:
 
 
 class _Request:
-    """An incoming request with an authentic header, and its sealed vote once there is one."""
+    """An incoming request whose transaction header has been verified. It also stores the signed vote once that is known."""
 
     def __init__(self, node: Node, branch: ServiceBranch, header: str, session: int) -> None:
         self.node = node
@@ -238,7 +241,7 @@ class _Request:
 
 
 class _CalleeBase(_TransactionBase):
-    """What `CalleeTransaction` and `AsyncCalleeTransaction` share."""
+    """The base class of `CalleeTransaction` and `AsyncCalleeTransaction`, which provides access to the vote."""
 
     def __init__(self, request: _Request) -> None:
         is_async = self._is_async
@@ -252,7 +255,7 @@ class _CalleeBase(_TransactionBase):
 
     @property
     def has_voted(self) -> bool:
-        """Whether `vote` is available."""
+        """True once the block has ended and `vote` is available."""
         return bool(self._request.vote)
 
     @property
@@ -264,10 +267,10 @@ class _CalleeBase(_TransactionBase):
 
     def include_vote(self, vote: str) -> None:
         """
-        Make a vote for the same header a part of this one, and ignore any other text.
+        Merge another vote for the same header into this transaction's vote. Text that is not such a vote is ignored.
 
-        Such a vote comes from an inner middleware, or from a service to which the handler has forwarded the request. If it were
-        simply replaced, its branches would be rolled back while the caller commits.
+        The other vote comes from an inner middleware, or from a service to which the handler has forwarded the request.
+        If it were simply replaced, its branches would be rolled back even though the caller commits.
         """
         request = self._request
         if _read_vote(request.node, vote, request.header) is None:
@@ -285,11 +288,11 @@ class CalleeTransaction(_CalleeBase, Transaction):
     """
     Another application's transaction, while this process serves one of its requests. See `Cluster.join_transaction`.
 
-    ```python
-    with cluster.join_transaction(header, "Reserve") as tx:
-        tx.enlist(stock).execute("UPDATE stock SET count = count - 1")
-    respond(vote=tx.vote)
-    ```
+    For example::
+
+        with cluster.join_transaction(header, "Reserve") as tx:
+            tx.enlist(stock).execute("UPDATE stock SET count = count - 1")
+        respond(vote=tx.vote)
 
     The end of the block prepares its databases and makes the `vote`: read-only if nothing was written, no after an exception or
     `fail`, and otherwise yes. The block can read maps and take locks, but cannot write maps. Its `on_commit` and `on_abort`

@@ -18,10 +18,10 @@ SESSION_POLL_SECONDS: Final = 0.02
 
 class GtidSource:
     """
-    Mints gtids. Thread-safe.
+    A thread-safe source of global transaction ids (gtids), which also estimates the cluster's transaction time.
 
-    Transaction time pauses while the cluster is down, so the estimate is refreshed in each new session, and after a refusal.
-    The generators raise `NoQuorum` if the cluster does not answer in time.
+    Transaction time pauses while the cluster is down, so the estimate is refreshed in each new session and after a
+    refusal. The generator methods raise `NoQuorum` if the cluster does not respond in time.
     """
 
     def __init__(self, node: Node, recovery: Recovery) -> None:
@@ -54,18 +54,22 @@ class GtidSource:
         return session
 
     def time_until_gen(self, session: int, deadline_ms: int, expected_ms: int) -> OpGen[int]:
-        """Return the time until a deadline in transaction time, refreshing the estimate if it is well below `expected_ms`."""
+        """
+        Return the milliseconds until `deadline_ms`, which is given in transaction time.
+
+        The time estimate is refreshed first if the result would be well below `expected_ms`.
+        """
         if self._synchronised_session != session or deadline_ms - self.estimate_ms() < expected_ms * 0.9:
             yield from self._synchronise_gen(session)
         return deadline_ms - self.estimate_ms()
 
     def ensure_time_gen(self) -> OpGen[None]:
-        """Read transaction time unless there is an estimate."""
+        """Fetch the transaction time from the cluster, unless a valid estimate already exists."""
         if not self._synchronised_session:
             yield from self._synchronise_gen(self._node.driver.view.session_id)
 
     def doubt_time(self) -> None:
-        """Refresh the estimate before the next transaction, because a wrong one may have caused a refusal."""
+        """Invalidate the time estimate, so that the next transaction refreshes it. A wrong estimate can cause refusals."""
         self._synchronised_session = 0
 
     def estimate_ms(self) -> int:

@@ -156,7 +156,7 @@ def _exit_error(error: BaseException) -> RuntimeError:
 
 
 class Host:
-    """The component that hosts all services of one cluster object, and runs their operations on its own threads."""
+    """The component that hosts all services of one cluster object, and runs their operations in worker threads."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

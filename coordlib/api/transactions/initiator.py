@@ -66,7 +66,7 @@ class TransactionOptions(TypedDict, total=False):
 
 
 class Options(NamedTuple):
-    """`TransactionOptions` after validation."""
+    """The validated form of `TransactionOptions`."""
 
     timeout_ms: int
     is_read_only: bool
@@ -95,7 +95,11 @@ def join_or_begin(
     turn: Turn | None = None,
     history: LockHistory | None = None,
 ) -> NestedBlock | TransactionInitiator:
-    """Join the transaction that the caller is in, or begin a new one. `turn` and `history` come from a decorated function."""
+    """
+    Join the caller's current transaction, or begin a new one if there is none or `options` require it.
+
+    `turn` and `history` carry state between the attempts of a `@transactional` function.
+    """
     if not options.requires_new and (innermost := innermost_scope()) is not None:
         outer = current_scope(node)
         if outer is not None and not outer.is_inherited:
@@ -110,7 +114,7 @@ def join_or_begin(
 
 
 class TransactionInitiator:
-    """The finisher of a transaction that this process has begun. See `Finisher` for the methods."""
+    """The `Finisher` that commits or rolls back a transaction that this process has begun."""
 
     owns_scope = True
 
@@ -175,7 +179,7 @@ class TransactionInitiator:
         if self.record.state is State.ACTIVE:
             yield from self._node.measured(self._roll_back_gen())
         elif self.record.state is State.COMMITTED:
-            # Not every participant has been told yet.
+            # Some participants have not received the decision yet.
             leave_to_recovery(self.record, self._coordinator.context)
         yield from self._conclude_gen()
 
@@ -187,7 +191,7 @@ class TransactionInitiator:
             log.warning("a rollback failed: %s", failure, extra={"event": "transaction.rollback-failed"})
 
     def _conclude_gen(self) -> OpGen[None]:
-        """Release the locks, and then call the hooks, which may need those locks."""
+        """Release the transaction's locks and then call its outcome hooks, which may need to acquire the same locks."""
         if self._is_concluded:
             return
         if self.record.gtid:

@@ -31,30 +31,34 @@ log = logging.getLogger("coordlib")
 
 class Finisher(Protocol):
     """
-    A way to finish a transaction block.
+    The interface for the work at the end of a transaction block, which differs for initiators, callees and nested
+    blocks.
 
     Attributes:
-        owns_scope: Whether the scope closes when the block ends. A nested block only shares the scope.
+        owns_scope: True if the scope closes when the block ends. A nested block only shares the outer block's scope.
     """
 
     scope: Scope
     owns_scope: bool
 
     def flush_gen(self) -> OpGen[None]:
-        """Run the last code inside a block that has succeeded, such as `before_commit` hooks."""
+        """Run the work that must happen inside a successful block just before it ends, such as `before_commit` hooks."""
 
     def finish_gen(self) -> OpGen[None]:
-        """Commit or vote. The caller has left the block."""
+        """Commit the transaction, or vote on it if this is a callee. This runs after the caller has left the block."""
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
-        """Do whatever remains after an error in the block, in `flush_gen` or in `finish_gen`."""
+        """Roll back or otherwise clean up after an error in the block, in `flush_gen` or in `finish_gen`."""
 
     def abandon(self) -> None:
-        """Leave whatever remains to the background, without waiting or raising. This may be called at any point."""
+        """
+        Hand any remaining clean-up to the background agent, without waiting or raising. This may be called at any
+        point.
+        """
 
 
 class NestedBlock:
-    """The finisher of a block that has joined an outer transaction, which commits or aborts its work."""
+    """The `Finisher` for a block that has joined an outer transaction, and leaves the commit or abort to that transaction."""
 
     owns_scope = False
 
@@ -113,7 +117,7 @@ class Lifecycle:
 
     @classmethod
     def observing(cls, scope: Scope) -> Lifecycle:
-        """Return a life cycle for a transaction that another object has begun and will end."""
+        """Return a life cycle that gives access to `scope` without controlling it, because another object will end it."""
         lifecycle = cls(lambda: NestedBlock(scope))
         lifecycle._phase, lifecycle._scope = _Phase.IN_BLOCK, scope
         return lifecycle
@@ -192,7 +196,11 @@ class Lifecycle:
             raise UsageError(f"{method}() is for the thread or task that began the transaction")
 
     def end_gen(self, error: BaseException | None) -> OpGen[None]:
-        """End the block, which has raised `error` if that is not None. Raise only errors that the block did not raise."""
+        """
+        Finish the transaction block: commit or vote if `error` is None, and clean up after the failure otherwise.
+
+        `error` is the exception that the block raised. It is not re-raised here, so any exception comes from finishing.
+        """
         scope = self.scope
         if scope.is_inherited:
             self._block.leave()  # the parent process finishes it
@@ -231,7 +239,10 @@ class Lifecycle:
             raise
 
     def _leave(self) -> None:
-        """Leave the block first, so that whatever a hook or a signal handler writes from now on is not lost in it."""
+        """
+        Detach the caller from the transaction, so that later writes by hooks or signal handlers are not lost in its
+        buffer.
+        """
         self._block.leave()
         if self._finisher.owns_scope:
             self._finisher.scope.buffer.close()
@@ -245,7 +256,7 @@ class Lifecycle:
             self._phase = _Phase.ENDED
 
     def _dropped(self) -> None:
-        """Roll back a transaction that nothing can end any more. The garbage collector may call this in any thread."""
+        """Roll back a transaction that was garbage-collected while still running. This may be called in any thread."""
         scope = self.scope
         if scope.is_inherited or not self.is_running:
             return

@@ -31,10 +31,10 @@ from coordlib.txn.transaction import Work
 __all__ = ["LockHistory", "TransactionLocks"]
 
 RISKY_WAIT_MS: Final = 50
-"""How long a function that can run again waits for a lock that is out of order, or that follows work in a database."""
+"""How long a retryable function waits for a lock that it takes out of order or after using a database."""
 
 ORDERED_WAIT_MS: Final = 1000
-"""How long it waits for any other lock except its first. This is the default of PostgreSQL's `deadlock_timeout`."""
+"""How long a retryable function waits for any other lock except its first. This matches PostgreSQL's `deadlock_timeout`."""
 
 POLL_SECONDS: Final = 0.002
 
@@ -58,16 +58,16 @@ class LockHistory:
         self.retries_left, self.caused_conflict = retries_left, False
 
     def may_run_again(self, work: Work) -> bool:
-        """Return True if another run would follow a conflict at this point of the current run."""
+        """Return True if the function would be retried if it had a conflict now."""
         return not work.has_orm if self.retries_left is None else self.retries_left > 0
 
     def remember(self, template: Acquisition) -> None:
-        """Record a lock that was granted or caused a conflict. It replaces earlier ones that have any of its names."""
+        """Record a lock that was granted or caused a conflict, replacing any recorded locks that share a name with it."""
         self._needed = [other for other in self._needed if not _overlap(other.spec, template.spec)]
         self._needed.append(template)
 
     def new_acquisitions(self) -> list[Acquisition]:
-        """Return a new acquisition for each lock, in the order of their names."""
+        """Return a fresh acquisition for each recorded lock, ordered by lock name."""
         return [template.repeat() for template in sorted(self._needed, key=lambda each: each.spec.keys)]
 
 
@@ -104,7 +104,9 @@ class TransactionLocks:
 
     def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
         """
-        See `LockKeeper`. Besides the errors of `Acquisition.acquire_gen`, this raises:
+        Acquire a lock on behalf of the transaction, reusing a grant that it already has if possible, and start `hold`.
+
+        Besides the errors of `Acquisition.acquire_gen`, this raises:
 
         * `TransactionConflict` if the wait may be a deadlock, or if a database has already taken its snapshot.
         * `TransactionAborted` if the transaction times out.
@@ -137,7 +139,7 @@ class TransactionLocks:
             self._stop_requesting(acquisition)
 
     def reacquire_gen(self, acquisition: Acquisition) -> OpGen[None]:
-        """Before a function runs again, take a lock that an earlier run needed."""
+        """Acquire a lock that an earlier attempt needed, before the function is retried."""
         scope = current_scope(acquisition.spec.node)
         assert scope is not None
         try:
@@ -172,9 +174,10 @@ class TransactionLocks:
 
     def _wait_for_other_tasks_gen(self, acquisition: Acquisition) -> OpGen[Acquisition | None]:
         """
-        Wait for the other tasks of this transaction, which the cluster cannot do because their releases never reach it.
+        Wait until no other task of this transaction is using or requesting the lock.
 
-        Return an acquisition that can be used again, or None if the cluster has to be asked.
+        The cluster cannot do this for us, because releases inside a transaction never reach it. Return an acquisition
+        that can be reused, or None if the lock has to be requested from the cluster.
         """
         spec = acquisition.spec
         while True:
@@ -201,7 +204,7 @@ class TransactionLocks:
                 del self._requesting[key]
 
     def _request_gen(self, acquisition: Acquisition) -> OpGen[None]:
-        """Get a lock from the cluster, and retain it."""
+        """Request a lock from the cluster, and retain it until the transaction finishes."""
         spec = acquisition.spec
         is_limited = acquisition.limit_wait(self._deadlock_limit_ms(spec))
         try:
@@ -219,7 +222,12 @@ class TransactionLocks:
             yield from self._check_snapshots_gen(spec)
 
     def _deadlock_limit_ms(self, spec: LockSpec) -> int:
-        """Return how long to wait before assuming a deadlock. Every cycle of locks includes one that is out of order."""
+        """
+        Return how long to wait for a lock before assuming a deadlock.
+
+        The wait is shortest for a lock that is taken out of name order, because every deadlock cycle includes such a
+        lock.
+        """
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
         if not self._history.may_run_again(self._work):
@@ -258,10 +266,11 @@ class TransactionLocks:
 
     def collect(self, home: Node | None = None) -> list[HeldLock]:
         """
-        Also retain the locks that the caller holds around the transaction, and return the result of `held`.
+        Retain the locks that the caller holds outside the transaction, and return all retained locks as `held` does.
 
-        The lock of a `with` block must still be held at the commit. One from `acquire()` may have nothing to do with this
-        transaction, so it is retained only while it is held, and only to keep it from passing on before the branches finish.
+        The lock of an enclosing `with` block must still be held at the commit. A lock from `acquire()` may be unrelated
+        to this transaction, so it is only retained if it is still held, to keep it from passing on before the branches
+        finish.
         """
         if self._unclaimed:
             self._forget_lost_unclaimed()
@@ -273,7 +282,7 @@ class TransactionLocks:
         return self.held(home) if self._kept else []
 
     def held(self, home: Node | None = None) -> list[HeldLock]:
-        """Describe the locks for the commit. `home` is the shard that will record the decision."""
+        """Return the retained locks in the form that the commit checks. `home` is the shard that will record the decision."""
         return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
 
     def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
@@ -317,7 +326,7 @@ def _overlap(one: LockSpec, other: LockSpec) -> bool:
 
 
 def _may_share(held: Acquisition, wanted: Acquisition) -> bool:
-    """Return True if `wanted` can use an acquisition of the same lock: it is idle, shared, or in the caller's own block."""
+    """Return True if `wanted` can reuse the grant `held`, because that is idle, shared, or held only by the same owner."""
     if not held.holds or held.spec.permits == SHARED:
         return True
     may_nest = held.spec.permits == 1 and wanted.timeout != 0

@@ -92,7 +92,7 @@ def declared_by(method: object) -> Declared:
 
 
 def report_error(error: Exception, declared: Declared) -> ErrorReport:
-    """Describe an exception of a hosted method for its caller."""
+    """Convert an exception from a hosted method into the report that is sent to the caller."""
     report = ErrorReport.of(error)
     names = [kind.__name__ for kind in type(error).__mro__ if declared.get(kind.__name__) is kind]
     # Some of coordlib's errors derive from built-in classes that a method may declare, such as ValueError.
@@ -143,7 +143,7 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
 
 
 def _rebuild(kind: type[Exception], state: bytes) -> Exception:
-    """Make an instance without calling `__init__`, whose parameters often differ from the exception's `args`."""
+    """Recreate an exception from its encoded state without calling `__init__`, whose parameters often differ from `args`."""
     fields = decode_value(state)
     error = kind.__new__(kind, *fields["args"])
     error.args = tuple(fields["args"])

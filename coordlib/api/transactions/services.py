@@ -88,7 +88,7 @@ def remember_service_name(kind: type, name: str) -> None:
 
 
 def service_for(make: Callable[[str], Service | AsyncService], service: Any, name: str | None) -> Any:
-    """Implement `Cluster.service`. `make` returns the untyped service object for a name."""
+    """Return a proxy for a service that is given by name or by class. `make` creates the untyped proxy for a name."""
     if not isinstance(service, type):
         if name is not None:
             raise UsageError(f"name= is only allowed together with the class of a service; got {service!r}")
@@ -192,7 +192,10 @@ class _ServiceBase:
         )
 
     def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:
-        """Make a call in a transaction. Concurrent calls of one service run one at a time, as they share its connections."""
+        """
+        Call the service inside a transaction. Concurrent calls to one service are serialised, as they share
+        connections.
+        """
         calls, this_call = scope.work.calls_in_progress, object()
         try:
             scope.buffer.check_open()
@@ -287,10 +290,10 @@ class Service(_ServiceBase):
     """
     A proxy for a service that is hosted somewhere in the cluster. Calling a method runs the operation of that name.
 
-    ```python
-    with cluster.transaction():
-        cluster.service("inventory").reserve("sku-1", 1)
-    ```
+    For example::
+
+        with cluster.transaction():
+            cluster.service("inventory").reserve("sku-1", 1)
 
     Inside a transaction of the same cluster object, the call joins that transaction. Calls are spread over the processes that
     host the service. Arguments and results must be values that a map can store without a `value_type`. To use other classes,

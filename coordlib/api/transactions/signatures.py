@@ -25,10 +25,12 @@ Arguments = tuple[list[Any], dict[str, Any]]
 
 class Operation:
     """
-    A method of a service. Its annotations are read at the first call, by which time the classes that they name exist.
+    A method of a service, with the logic to encode and decode its arguments and result.
+
+    The annotations are only read on the first call, by which time any forward references can be resolved.
 
     Args:
-        function: The method, or None if the caller knows only its name.
+        function: The method, or None if the caller only has its name.
     """
 
     def __init__(self, name: str, function: Any = None) -> None:
@@ -39,7 +41,7 @@ class Operation:
 
     @cached_property
     def _types(self) -> dict[str, Any]:
-        """The annotations by parameter name. That of the result is under "return"."""
+        """The method's annotations by parameter name, with the return annotation under "return"."""
         try:
             return get_type_hints(self._method) if inspect.isroutine(self._method) else {}
         except (NameError, TypeError, AttributeError, SyntaxError) as error:

@@ -1,4 +1,4 @@
-"""The public classes of a transaction. They only forward to its scope and its life cycle: see the package's docstring."""
+"""The public transaction classes, which delegate to a scope and a life cycle. See the package's docstring for an overview."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ X = TypeVar("X", bound="_TransactionBase")
 
 
 class _TransactionBase:
-    """What `Transaction` and `AsyncTransaction` share."""
+    """The properties and methods shared by `Transaction` and `AsyncTransaction`."""
 
     _is_async = False
 
@@ -55,7 +55,7 @@ class _TransactionBase:
 
     @property
     def revision(self) -> Revision:
-        """The revision of its replicated changes once it has committed, and otherwise 0."""
+        """The revision at which the transaction's replicated changes were committed, or 0 if it has not committed."""
         return Revision(self._lifecycle.scope.revision if self._lifecycle.has_begun else 0)
 
     @property
@@ -69,7 +69,7 @@ class _TransactionBase:
 
     @property
     def is_remote(self) -> bool:
-        """Whether another application began the transaction, and this process is serving one of its calls."""
+        """True if another application began the transaction, and this process is serving one of its calls."""
         return self._lifecycle.has_begun and self._lifecycle.scope.role is not ScopeRole.INITIATOR
 
     @property
@@ -79,7 +79,7 @@ class _TransactionBase:
 
     @property
     def _scope(self) -> Scope:
-        """The scope, for a method that needs a running transaction."""
+        """The transaction's scope. Accessing it raises an error if the transaction is not running."""
         scope = self._lifecycle.scope
         scope.check_active()
         return scope
@@ -140,12 +140,17 @@ class _TransactionBase:
         return scope.savepoint()
 
     def before_commit(self, hook: Hook) -> None:
-        """Call `hook()` at the end of the outermost block. It may still read and write. If it raises, the commit aborts."""
+        """
+        Register `hook` to be called at the end of the outermost block, just before the commit.
+
+        The hook may still read and write. If it raises, the transaction aborts.
+        """
         self._lifecycle.scope.add_hook("before_commit", hook)
 
     def on_commit(self, hook: Hook) -> None:
         """
-        Call `hook()` after the transaction has committed, outside of it. Its exceptions are only logged.
+        Register `hook` to be called, outside the transaction, after the commit. Exceptions from the hook are only
+        logged.
 
         The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, no hook runs.
         """
@@ -153,7 +158,8 @@ class _TransactionBase:
 
     def on_abort(self, hook: Hook) -> None:
         """
-        Call `hook()` once the transaction has certainly aborted, outside of it. Its exceptions are only logged.
+        Register `hook` to be called, outside the transaction, after a definite abort. Exceptions from the hook are only
+        logged.
 
         In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it.
         """
@@ -172,11 +178,11 @@ class Transaction(_TransactionBase):
     """
     A transaction over maps, locks, databases and services, which commits everywhere or nowhere.
 
-    ```python
-    with cluster.transaction(timeout=5) as tx:
-        tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
-        stock["apples"] -= 1
-    ```
+    For example::
+
+        with cluster.transaction(timeout=5) as tx:
+            tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
+            stock["apples"] -= 1
 
     It commits at the end of the block, or rolls back if the block raises. `Cluster.transaction` lists the errors. In an
     `async def` whose work runs on threads, such as a FastAPI dependency, use `async with` to avoid blocking the event loop.
@@ -204,16 +210,20 @@ class Transaction(_TransactionBase):
 
     def commit(self) -> None:
         """
-        End the transaction as the end of a `with` block does, with the same errors.
+        Commit a transaction that was started with `begin`. This raises the same errors as the end of a `with` block.
 
         Raises:
-            UsageError: It was not started with `begin`, has already ended, or was started in another thread.
+            UsageError: The transaction was not started with `begin`, has already ended, or was started in another
+                thread.
         """
         self._lifecycle.check_may_end("commit")
         self.__exit__(None, None, None)
 
     def rollback(self) -> None:
-        """Roll the transaction back, or do nothing if it has already ended. Raises `UsageError` as `commit` does."""
+        """
+        Roll the transaction back, or do nothing if it has already ended. Raise `UsageError` in the same cases as
+        `commit`.
+        """
         if self._lifecycle.is_running:
             self._lifecycle.check_may_end("rollback")
             self.__exit__(UsageError, UsageError("rollback() was called"), None)
@@ -245,17 +255,17 @@ class Transaction(_TransactionBase):
         return enlisting.enlist(self._scope, resource, using)
 
     def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> Map[K, V]:
-        """Return a map that takes part in this transaction from any thread. Only one thread may use it at a time."""
+        """Return a map that is bound to this transaction. Any thread may use it, but only one at a time."""
         scope = self._scope
         return Map(scope.node, name, codec, value_type, within=scope.buffer)
 
     def counter(self, name: str) -> Counter:
-        """Return a counter that takes part in this transaction from any thread."""
+        """Return a counter that is bound to this transaction, whichever thread uses it."""
         scope = self._scope
         return Counter(scope.node, name, within=scope.buffer)
 
     def stream(self, name: str) -> Stream:
-        """Return an event stream that takes part in this transaction from any thread."""
+        """Return an event stream that is bound to this transaction, whichever thread uses it."""
         scope = self._scope
         return Stream(scope.node, name, within=scope.buffer)
 
@@ -266,7 +276,7 @@ class Transaction(_TransactionBase):
     def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
 
     def service(self, service: Any, /, *, name: str | None = None) -> Any:
-        """Return a service that takes part in this transaction from any thread. See `Cluster.service`."""
+        """Return a service proxy that is bound to this transaction, whichever thread uses it. See `Cluster.service`."""
         scope = self._scope
         return service_for(partial(Service, scope.node, within=scope), service, name)
 
@@ -275,11 +285,11 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     """
     A `Transaction` for asyncio.
 
-    ```python
-    async with cluster.transaction(timeout=5) as tx:
-        connection = await tx.enlist(orders)
-        await connection.execute("INSERT INTO orders VALUES ('o-1')")
-    ```
+    For example::
+
+        async with cluster.transaction(timeout=5) as tx:
+            connection = await tx.enlist(orders)
+            await connection.execute("INSERT INTO orders VALUES ('o-1')")
 
     If its task is cancelled before the decision has been sent, the transaction is rolled back. After that, it finishes in the
     background. Its hooks may be `async def` functions.
@@ -321,17 +331,17 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     def map(
         self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None
     ) -> AsyncMap[K, V]:
-        """Return a map that takes part in this transaction from any task."""
+        """Return a map that is bound to this transaction, whichever task uses it."""
         scope = self._scope
         return AsyncMap(scope.node, name, codec, value_type, within=scope.buffer)
 
     def counter(self, name: str) -> AsyncCounter:
-        """Return a counter that takes part in this transaction from any task."""
+        """Return a counter that is bound to this transaction, whichever task uses it."""
         scope = self._scope
         return AsyncCounter(scope.node, name, within=scope.buffer)
 
     def stream(self, name: str) -> AsyncStream:
-        """Return an event stream that takes part in this transaction from any task."""
+        """Return an event stream that is bound to this transaction, whichever task uses it."""
         scope = self._scope
         return AsyncStream(scope.node, name, within=scope.buffer)
 
@@ -342,18 +352,18 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
 
     def service(self, service: Any, /, *, name: str | None = None) -> Any:
-        """Return a service that takes part in this transaction from any task. See `Cluster.service`."""
+        """Return a service proxy that is bound to this transaction, whichever task uses it. See `Cluster.service`."""
         scope = self._scope
         return service_for(partial(AsyncService, scope.node, within=scope), service, name)
 
 
 def new_transaction(kind: type[X], node: Node, options: Options) -> X:
-    """See `Cluster.transaction`."""
+    """Return a transaction object of class `kind` that has not begun yet. This implements `Cluster.transaction`."""
     return kind(Lifecycle(partial(join_or_begin, node, options, is_async=issubclass(kind, AsyncTransaction))))
 
 
 def current_transaction(kind: type[X], node: Node) -> X:
-    """See `Cluster.current_transaction`."""
+    """Return the transaction that the caller is in, or raise UsageError. This implements `Cluster.current_transaction`."""
     scope = current_scope(node)
     if scope is None or scope.is_inherited:
         raise UsageError(

@@ -225,7 +225,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
     assert 2 < application.result < 6
     assert len(minted) + len(refused) == 20
     assert 3 <= len(set(minted)) == len(minted) <= 8
-    assert "Mint less" in str(refused[0])
+    assert "Mint more slowly" in str(refused[0])
 
 
 @pytest.mark.slow

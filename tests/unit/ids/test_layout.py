@@ -147,7 +147,7 @@ def test_the_presets() -> None:
         ({"datacenter_bits": 11}, "high part of worker_bits"),
         ({"worker_is_lowest": 1}, "True or False"),
         ({"on_overflow": "spin"}, '"borrow" or "wait"'),
-        ({"name": ""}, "must be a text"),
+        ({"name": ""}, "must be a non-empty string"),
     ],
 )
 def test_an_invalid_layout_is_refused_with_advice(fields: dict[str, object], advice: str) -> None:
