@@ -1,7 +1,9 @@
-"""The replicated state, and the machine that applies the log to it.
+"""
+The replicated state, and the state machine that applies the log to it.
 
-Begin with `Machine`. Each kind of state is one module: sessions, members, locks, maps, ids, transactions, services,
-counters, streams. `kind` says what a kind consists of, `commands` how its commands become bytes.
+Start reading at `Machine`. Each kind of state has its own module: sessions, members, locks, maps, ids, transactions,
+services, counters and streams. `kind` defines what they have in common, and `commands` defines how their commands are
+encoded.
 """
 
 from coordlib.machine.commands import StaleRequest, UnknownCommand, decode_reply, encode_error, pack_entry

@@ -1,4 +1,5 @@
-"""Commands, queries, log entries and replies: how a kind of state declares them, and how they become bytes.
+"""
+The declaration and encoding of commands, queries, log entries and replies.
 
 ::
 
@@ -8,14 +9,14 @@
 
     Locks.acquire.encode(b"x")  # bytes: sent to the leader, and written to the log
 
-The machine decodes the bytes and calls the function. The annotations of the function say which values are accepted, and
-the role is the lowest one that may send it.
+The state machine decodes the bytes and calls the function. The function's annotations define which values are accepted,
+and the role is the lowest that may send the command.
 
-Disk: numbers and arguments never change. A command that needs other arguments gets a new number. If the log has
-an unknown number, the member stops before it applies that entry.
+Disk: a command's number and arguments never change. A command that needs different arguments gets a new number. If a
+member finds an unknown number in the log, it stops before applying that entry.
 
-Disk: a log entry's data is the header ``>BQQQQ`` (format version, elapsed time in ms, session, sequence, acknowledged: 33
-bytes) and the command.
+Disk: a log entry's data consists of the 33-byte header ``>BQQQQ`` (format version, elapsed time in ms, session,
+sequence, acknowledged), followed by the command.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ from coordlib.machine.limits import Limits, too_large
 
 class KeyRole(IntEnum):
     """
-    What the holder of a key may do. Each role includes the lower ones. See docs/operate/security.md.
+    The permissions that a key grants. Each role includes the lower ones. See docs/operate/security.md.
 
     Wire: the numbers are part of every client key.
     """
@@ -63,13 +64,13 @@ class KeyRole(IntEnum):
 
 
 class StaleRequest(IndeterminateError):
-    """The session has acknowledged the reply to this request before. The request was not executed again."""
+    """The request was not executed again, because the session has already acknowledged its reply."""
 
     code = "stale-request"
 
 
 class UnknownCommand(FatalError):
-    """The log holds a command of a newer version. It was not applied. Upgrade this member, then restart it."""
+    """The log contains a command from a newer version, which was not applied. Upgrade this member and restart it."""
 
     code = "unknown-command"
 
@@ -78,8 +79,8 @@ class UnknownCommand(FatalError):
 
 Check: TypeAlias = Callable[[Any, Limits], object]
 """
-Refuses a decoded value. Raises `RemoteProtocolError` for a value that no correct node sends, and `UsageError` for one that
-is out of range or larger than its limit.
+A validator for a decoded value. It raises `RemoteProtocolError` for a value that no correct node would send, and
+`UsageError` for a value that is out of range or exceeds its limit.
 """
 
 UINT_MAX: Final = (1 << 63) - 1
@@ -87,7 +88,7 @@ INT_RANGE: Final = range(-(1 << 63), 1 << 63)
 
 
 def malformed(reason: str) -> RemoteProtocolError:
-    """The error for bytes that no correct node sends."""
+    """Return the error to raise for a command or query that no correct node would send."""
     return RemoteProtocolError(f"malformed command or query: {reason}")
 
 
@@ -124,7 +125,7 @@ def _check_name(value: Any, limits: Limits) -> None:
 def _check_text(value: Any, limits: Limits) -> None:
     if type(value) is not str:
         raise malformed("not text")
-    # A character has at most four bytes: only long texts need the exact size.
+    # A character takes at most four bytes, so only long strings need to be measured exactly.
     if 4 * len(value) > limits.name_size_bytes_max:
         size = len(value.encode("utf-8", "surrogatepass"))
         if size > limits.name_size_bytes_max:
@@ -142,18 +143,19 @@ def _check_identity(value: Any, _limits: Limits) -> None:
         raise malformed("an identity must be 16 bytes")
 
 
-# `Annotated[type, check]`; or `Annotated[type, "name of a limit"]` for bytes, sequences and mappings of at most that size.
+# Use `Annotated[type, check]`, or `Annotated[type, "name of a limit"]` to bound the size of bytes, a sequence or a
+# mapping.
 Name: TypeAlias = Annotated[bytes, _check_name]
 Uint: TypeAlias = Annotated[int, check_uint]
 Int: TypeAlias = Annotated[int, _check_int]
 Time: TypeAlias = Annotated[int, check_time]  # in ms since 1970
 Text: TypeAlias = Annotated[str, _check_text]
-Word: TypeAlias = Annotated[str, _check_word]  # a text that is not empty
+Word: TypeAlias = Annotated[str, _check_word]  # a non-empty string
 Identity: TypeAlias = Annotated[bytes, _check_identity]
 
 
 def check_of(hint: Any) -> Check:
-    """The check that an annotation stands for."""
+    """Return the validator that corresponds to the type annotation `hint`."""
     if hint is bool:
         return _check_bool
     origin, parts = get_origin(hint), get_args(hint)
@@ -205,7 +207,7 @@ def _sized_bytes(limit: str) -> Check:
 
 
 def _sized(hint: Any, limit: str) -> Check:
-    """A sequence or a mapping. An empty `limit` is none."""
+    """Return a validator for a sequence or mapping, whose length is bounded by the limit named `limit`, if one is given."""
     expected: type[Any] = dict if get_origin(hint) is Mapping else list
     checks = [check_of(part) for part in get_args(hint)]
 
@@ -232,31 +234,31 @@ D = TypeVar("D", bound="Declared[..., Any]")
 F = TypeVar("F", bound=Callable[..., Any])
 
 Guard: TypeAlias = "tuple[bytes, int] | None"
-"""Lock and token. A command with a guard is refused with `LockLost` if no holder of the lock has this token."""
+"""A lock name and a fencing token. A guarded command fails with `LockLost` unless a holder of the lock has that token."""
 
 Part: TypeAlias = tuple[Any, ...]
-"""Number and arguments, as part of a transaction. Made by `Declared.part`; decoded, it is a list."""
+"""A number followed by arguments, for inclusion in a transaction. It is built by `Declared.part`, and decodes to a list."""
 
 Reply: TypeAlias = tuple[Any, ...]
 """The results of a command or query."""
 
 KeyBounds: TypeAlias = tuple[bytes, bytes | None]
-"""Keys from the first one on, and before the second one. None: there is no end."""
+"""A range of keys, from an inclusive start to an exclusive end. An end of None means that the range is unbounded."""
 
 Keys: TypeAlias = KeyBounds | frozenset[bytes] | None
 Topics: TypeAlias = dict[object, Keys]
-"""What a caller waits for: topic -> which of its keys. None: any change."""
+"""The changes that a caller is waiting for, as a mapping from each topic to its relevant keys, or to None for any key."""
 
 
 class Declared(Generic[P, R]):
     """
-    A function of a kind of state that can be asked for by its number.
+    A state machine method that is identified by a number, so that it can be invoked through an encoded request.
 
     Attributes:
-        name: Class and function: "Locks.acquire".
-        function: The function as it was written.
-        kind: The class that it belongs to.
-        checks: One for each argument.
+        name: The qualified name of the method, such as "Locks.acquire".
+        function: The undecorated function.
+        kind: The class that defines the method.
+        checks: A validator for each argument.
     """
 
     kind: type[Any]
@@ -268,7 +270,7 @@ class Declared(Generic[P, R]):
         self.__doc__ = function.__doc__
         code = function.__code__
         self._names = code.co_varnames[first : code.co_argcount]
-        # The types themselves: modules of kinds have no `from __future__ import annotations`, which makes text of them.
+        # The annotations must be real types, so these modules cannot use `from __future__ import annotations`.
         self.checks = tuple([check_of(function.__annotations__[name]) for name in self._names])
         defaults = function.__defaults__ or ()
         self._defaults = dict(zip(self._names[len(self._names) - len(defaults) :], defaults, strict=True))
@@ -277,26 +279,26 @@ class Declared(Generic[P, R]):
         self.kind = owner
 
     def part(self, *args: P.args, **kwargs: P.kwargs) -> Part:
-        """Number and arguments, as part of a transaction."""
+        """Return this method's number followed by the given arguments, for inclusion in a transaction."""
         if len(args) == len(self.checks):
             return (self.number, *args)
         values = {**self._defaults, **kwargs}
         return (self.number, *args, *[values[name] for name in self._names[len(args) :]])
 
     def encode(self, *args: P.args, **kwargs: P.kwargs) -> bytes:
-        """Number and arguments as bytes."""
+        """Encode a call to this method with the given arguments."""
         return encode_interruptibly(self.part(*args, **kwargs))
 
 
 class Command(Declared[P, Reply]):
     """
-    Changes state.
+    A method that changes the replicated state, and is invoked through the log.
 
     Attributes:
-        role: The lowest role that may send it. This covers the conditions and writes in its arguments.
-        is_internal: Only the leader itself proposes it.
-        needs_session: It is sent in a session, and so executed exactly once.
-        check: Refuses it before it is appended.
+        role: The lowest role that may send the command, including any conditions and writes in its arguments.
+        is_internal: True if only the leader itself may propose the command.
+        needs_session: True if the command is sent within a session, so that it is executed exactly once.
+        check: An optional function that can reject the command before it is appended to the log.
     """
 
     role: KeyRole
@@ -305,24 +307,28 @@ class Command(Declared[P, Reply]):
     check: Callable[..., None] | None = None
 
     def encode_guarded(self, guard: Guard, /, *args: P.args, **kwargs: P.kwargs) -> bytes:
-        """The same as `encode`, for a command that is refused unless the guard holds when it is applied."""
+        """Encode a call like `encode`, but make the command fail unless `guard` still holds when it is applied."""
         part = self.part(*args, **kwargs)
         return encode_interruptibly(part if guard is None else (guard, *part))
 
     def before_append(self, function: F) -> F:
-        """Decorate the function that refuses the command before it is appended. It changes nothing."""
+        """
+        Register the decorated function as a read-only check that can reject the command before it is appended to the
+        log.
+        """
         self.check = function
         return function
 
 
 class Query(Declared[P, Reply]):
     """
-    Reads. Changes nothing that is replicated.
+    A method that reads the replicated state without changing it.
 
     Attributes:
-        role: The lowest role that may send it.
-        is_pending: Whether a caller that waits has to wait longer. None: it never has to.
-        topics: Which news (`Context.news`) may end the wait, as `Topics`, by the query's arguments. None: any entry may.
+        role: The lowest role that may send the query.
+        is_pending: A predicate that is true while a waiting caller must keep waiting, or None if the query never waits.
+        topics: A function of the query's arguments that returns the `Topics` in `Context.news` that can end the wait.
+            If None, any log entry can end it.
     """
 
     role: KeyRole
@@ -330,17 +336,17 @@ class Query(Declared[P, Reply]):
     topics: Callable[..., Topics] | None = None
 
     def waits_while(self, function: F) -> F:
-        """Decorate the function that says whether a caller that waits has to wait longer."""
+        """Register the decorated function as the predicate that decides whether a waiting caller must keep waiting."""
         self.is_pending = function
         return function
 
     def waits_for(self, function: F) -> F:
-        """Decorate the function that says which news may end the wait."""
+        """Register the decorated function as the source of the topics whose changes can wake a waiting caller."""
         self.topics = function
         return function
 
 
-# By number. Filled when the kinds are imported, and constant from then on.
+# These registries are keyed by number. They are filled when the kinds are imported, and never change afterwards.
 COMMANDS: Final[dict[int, Command[...]]] = {}
 QUERIES: Final[dict[int, Query[...]]] = {}
 CONDITIONS: Final[dict[int, Declared[..., bool]]] = {}
@@ -356,7 +362,7 @@ def _register(known: dict[int, Any], declared: D) -> D:
 def command(
     number: int, role: KeyRole, *, is_internal: bool = False, needs_session: bool = True
 ) -> Callable[[Callable[Concatenate[K, P], Reply]], Command[P]]:
-    """Declare a command. See `Command`."""
+    """Return a decorator that registers a method as the `Command` with this number."""
 
     def declare(function: Callable[Concatenate[K, P], Reply]) -> Command[P]:
         declared: Command[P] = Command(number, function)
@@ -369,7 +375,7 @@ def command(
 
 
 def query(number: int, role: KeyRole) -> Callable[[Callable[Concatenate[K, P], Reply]], Query[P]]:
-    """Declare a query."""
+    """Return a decorator that registers a method as the `Query` with this number."""
 
     def declare(function: Callable[Concatenate[K, P], Reply]) -> Query[P]:
         declared: Query[P] = Query(number, function)
@@ -380,7 +386,7 @@ def query(number: int, role: KeyRole) -> Callable[[Callable[Concatenate[K, P], R
 
 
 def condition(number: int) -> Callable[[Callable[Concatenate[K, P], bool]], Declared[P, bool]]:
-    """Declare a condition of transactions: a function that says whether it holds."""
+    """Return a decorator that registers a predicate as the transaction condition with this number."""
 
     def declare(function: Callable[Concatenate[K, P], bool]) -> Declared[P, bool]:
         return _register(CONDITIONS, Declared(number, function))
@@ -389,7 +395,11 @@ def condition(number: int) -> Callable[[Callable[Concatenate[K, P], bool]], Decl
 
 
 def write(number: int) -> Callable[[Callable[Concatenate[K, Any, P], None]], Declared[P, None]]:
-    """Declare a write of transactions: a function that adds to the changes, its first argument. See `Kind.change`."""
+    """
+    Return a decorator that registers a method as the transaction write with this number.
+
+    The method adds to the pending changes, which it receives as its first argument. See `Kind.change`.
+    """
 
     def declare(function: Callable[Concatenate[K, Any, P], None]) -> Declared[P, None]:
         return _register(WRITES, Declared(number, function, first=2))
@@ -398,7 +408,7 @@ def write(number: int) -> Callable[[Callable[Concatenate[K, Any, P], None]], Dec
 
 
 def _declared(known: dict[int, D], items: Any, limits: Limits) -> D:
-    """What is declared with the number that `items` begin with. Checks the arguments that follow."""
+    """Look up the declaration whose number is `items[0]`, validate the remaining items as its arguments, and return it."""
     if type(items) is not list or not items or type(items[0]) is not int:
         raise malformed("not an array that begins with a number")
     declared = known.get(items[0])
@@ -420,7 +430,7 @@ ConditionPart: TypeAlias = Annotated[Part, _check_condition]
 WritePart: TypeAlias = Annotated[Part, _check_write]
 QueryPart: TypeAlias = Annotated[Part, _check_query]
 
-# --- bytes of commands and queries ------------------------------------------------------------------------
+# --- encoding of commands and queries ---------------------------------------------------------------------
 
 _check_guard = check_of(tuple[Name, Uint])
 
@@ -435,15 +445,15 @@ def _read(data: bytes) -> Any:
 
 def decode_command(data: bytes, limits: Limits) -> tuple[Command[...], list[Any], Guard]:
     """
-    Decode a command and check all that can be checked without the state.
+    Decode a command, and perform all the validation that does not depend on the state.
 
     Returns:
         The command, its arguments and its guard.
 
     Raises:
-        UnknownCommand: It is of a newer version.
-        RemoteProtocolError: It is no command.
-        UsageError: An argument is out of range, or it or the whole command is larger than its limit.
+        UnknownCommand: The command comes from a newer version.
+        RemoteProtocolError: The data is not a valid command.
+        UsageError: An argument is out of range, or an argument or the whole command exceeds its size limit.
     """
     if len(data) > limits.entry_size_bytes_max:
         raise too_large("the request", "entry_size_bytes_max", limits.entry_size_bytes_max, len(data))
@@ -457,14 +467,12 @@ def decode_command(data: bytes, limits: Limits) -> tuple[Command[...], list[Any]
 
 
 def decode_query(data: bytes, limits: Limits) -> tuple[Query[...], list[Any]]:
-    """
-    Decode a query and check its arguments. Raises as `decode_command` does, but never UnknownCommand.
-    """
+    """Decode and validate a query like `decode_command`, except that an unknown number raises `RemoteProtocolError`."""
     items = _read(data)
     try:
         return _declared(QUERIES, items, limits), items[1:]
     except UnknownCommand as error:
-        # It is not in the log: the node answers and goes on.
+        # A query is not in the log, so the node can report the error and keep running.
         raise RemoteProtocolError(error.message, **error.details) from error
 
 
@@ -476,16 +484,16 @@ ENTRY_HEADER_SIZE = _HEADER.size
 
 
 def pack_entry(elapsed_ms: int, session: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
-    """Make the data of a log entry. All numbers are unsigned 64-bit."""
+    """Build the data of a log entry from its header fields, which are unsigned 64-bit integers, and an encoded command."""
     return _HEADER.pack(COMMAND_VERSION, elapsed_ms, session, sequence, acknowledged) + command
 
 
 def unpack_entry(data: bytes) -> tuple[int, int, int, int, bytes]:
     """
-    Return (elapsed_ms, session, sequence, acknowledged, command).
+    Split the data of a log entry into (elapsed_ms, session, sequence, acknowledged, command).
 
     Raises:
-        UnknownCommand: The entry is of another format.
+        UnknownCommand: The entry uses an unsupported format.
     """
     if len(data) < ENTRY_HEADER_SIZE or data[0] != COMMAND_VERSION:
         version = data[0] if data else None
@@ -512,7 +520,7 @@ _ERRORS = _error_classes()
 
 
 def encode_error(error: CoordError) -> bytes:
-    """The reply that stands for an error. Details that CBOR has no form for become text."""
+    """Encode an error as a reply. Any detail that is not a simple scalar value is converted to a string."""
     details = {
         name: value if value is None or isinstance(value, int | str | bytes | float) else str(value)
         for name, value in error.details.items()
@@ -521,17 +529,17 @@ def encode_error(error: CoordError) -> bytes:
 
 
 def encode_coded_error(code: str, message: str) -> bytes:
-    """The same, for an error of which only the code and the text are known."""
+    """Encode an error reply from just an error code and a message."""
     return encode([code, message, {}])
 
 
 def is_success(reply: bytes) -> bool:
-    """Whether a reply is one of success, without decoding it."""
+    """Return True if `reply` reports success, without decoding all of it."""
     return len(reply) > 1 and 0x81 <= reply[0] <= 0x97 and reply[1] == 0
 
 
 def error_reply(reply: bytes) -> CoordError | None:
-    """The error that a reply stands for, None if it is a success."""
+    """Return the error that `reply` reports, or None if it reports success."""
     try:
         decode_reply(reply)
     except CoordError as error:
@@ -541,12 +549,12 @@ def error_reply(reply: bytes) -> CoordError | None:
 
 def decode_reply(reply: bytes) -> list[Any]:
     """
-    Return the results of a successful reply.
+    Decode a reply and return its results, or raise the error that it reports.
 
     Raises:
-        CoordError: The error that the reply stands for, in its own class. An error of a newer version has a code that is
-            not known here. It becomes an IndeterminateError, which allows no conclusion.
-        RemoteProtocolError: Not a reply.
+        CoordError: The reported error, as an instance of its original class. An unknown error code from a newer version
+            is raised as IndeterminateError, because nothing can be concluded from it.
+        RemoteProtocolError: The data is not a valid reply.
     """
     try:
         items = read(reply)

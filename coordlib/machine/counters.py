@@ -1,4 +1,4 @@
-"""Counters: signed 64-bit numbers by name. A counter that was never changed is 0, and a counter that is 0 is not stored."""
+"""Named, signed 64-bit counters. Every counter starts at 0, and counters that are 0 are not stored."""
 
 import struct
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ _VALUE = struct.Struct(">q")
 
 
 class Counters(Kind):
-    """All counters that are not 0."""
+    """The replicated state of all counters. Only non-zero values are stored."""
 
     TABLES = ("table",)
 
@@ -26,10 +26,10 @@ class Counters(Kind):
     @command(80, KeyRole.CLIENT)
     def add(self, name: Name, amount: Int = 1) -> Reply:
         """
-        Reply: the new value.
+        Add `amount` to a counter, and reply with the new value.
 
         Raises:
-            QuotaExceeded: The new value has more than 64 bits, or there are too many counters.
+            QuotaExceeded: The new value does not fit in 64 bits, or there are too many counters.
         """
         value = self._value(name) + amount
         self._set({name: value})
@@ -37,7 +37,7 @@ class Counters(Kind):
 
     @command(81, KeyRole.CLIENT)
     def set(self, name: Name, value: Int) -> Reply:
-        """Raises QuotaExceeded if there are too many counters."""
+        """Set a counter to `value`. Raise QuotaExceeded if there would be too many counters."""
         self._set({name: value})
         return ()
 
@@ -51,7 +51,7 @@ class Counters(Kind):
 
     @query(80, KeyRole.READ_ONLY)
     def value(self, name: Name) -> Reply:
-        """Reply: the value."""
+        """Reply with the counter's current value."""
         return (self._value(name),)
 
     # --- in transactions ----------------------------------------------------------------------------------
@@ -62,12 +62,15 @@ class Counters(Kind):
 
     @write(3)
     def increase(self, changes: dict[bytes, int], name: Name, amount: Int) -> None:
-        """`add`. It depends on no condition: transactions that only add do not conflict."""
+        """
+        Add `amount` to a counter within a transaction. This needs no condition, so concurrent additions do not
+        conflict.
+        """
         changes[name] = changes.get(name, self._value(name)) + amount
 
     @write(4)
     def replace(self, changes: dict[bytes, int], name: Name, value: Int) -> None:
-        """`set`."""
+        """Set a counter to `value` within a transaction."""
         changes[name] = value
 
     def growth(self, changes: Mapping[bytes, int]) -> int:

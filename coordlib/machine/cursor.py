@@ -1,4 +1,4 @@
-"""What a member keeps for a scan of a map, so that all its pages are of one revision."""
+"""The state that a member keeps during a scan of a map, so that every page comes from the same revision."""
 
 from coordlib.machine.history import Rewind
 from coordlib.machine.table import TableView
@@ -7,14 +7,14 @@ __all__ = ["MapCursor"]
 
 
 class MapCursor:
-    """A map as it was at a revision, for callers that read it page by page. Each node has its own cursors."""
+    """A view of a map at a fixed revision, for callers that read it page by page. Cursors are local to each node."""
 
     __slots__ = ("rewind", "used_ms", "view")
 
     def __init__(self, view: TableView, used_ms: int, rewind: Rewind | None = None) -> None:
         self.view = view
         self.used_ms = used_ms
-        self.rewind = rewind  # if the map was changed before the cursor was opened
+        self.rewind = rewind  # set if the map changed between that revision and the opening of the cursor
 
     @property
     def held_bytes(self) -> int:

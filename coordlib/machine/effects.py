@@ -1,4 +1,4 @@
-"""Effects: what a command has caused, as data. The machine does not act on them, the member does."""
+"""Records of the effects that a command has caused. The state machine only reports them, and the member acts on them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = [
 
 
 class LockGranted(NamedTuple):
-    """An acquisition that waited holds its lock now. (One that is granted at once learns it from its reply.)"""
+    """A waiting acquisition has been granted its lock. Immediate grants are reported in the command's reply instead."""
 
     session: int
     sequence: int
@@ -28,7 +28,7 @@ class LockGranted(NamedTuple):
 
 
 class LockBroken(NamedTuple):
-    """The holder of a lock must stop relying on it, and release it."""
+    """A lock has been broken, so its holder must stop relying on it and release it."""
 
     session: int
     sequence: int
@@ -36,7 +36,7 @@ class LockBroken(NamedTuple):
 
 
 class LockWithdrawn(NamedTuple):
-    """An acquisition was removed: one that held its lock, other than by its own release; or any that waited."""
+    """A waiting acquisition was removed, or a granted one was removed by something other than its own release."""
 
     session: int
     sequence: int
@@ -53,13 +53,13 @@ class SessionEnded(NamedTuple):
 
 
 class MembersChanged(NamedTuple):
-    """The table of members is different now. Read it from the machine."""
+    """The membership table has changed, and should be read again from the state machine."""
 
 
 class EventsAppended(NamedTuple):
-    """Events of streams, to be kept by every member: they are in no snapshot."""
+    """Events have been appended to streams. Every member must store them, because snapshots do not include events."""
 
-    position: int  # of the first one; the others follow without a gap
+    position: int  # the position of the first event; the rest are consecutive
     events: Sequence[bytes]
 
 
@@ -69,7 +69,7 @@ Effect: TypeAlias = (
 
 
 class Applied(NamedTuple):
-    """The outcome of one log entry. `session` is 0 for commands outside of sessions."""
+    """The outcome of applying one log entry. `session` is 0 if the command was not sent within a session."""
 
     session: int
     sequence: int

@@ -1,4 +1,4 @@
-"""The expiry index: the keys with a ttl, by deadline, and the ephemeral keys, by session."""
+"""An index of expiring keys: keys with a ttl are ordered by deadline, and ephemeral keys are grouped by session."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ __all__ = ["EXPIRY_BYTES", "ExpiryEntry", "ExpiryIndex"]
 
 _RECORD = struct.Struct(">QQQ")
 _NAME_SIZE = struct.Struct(">I")
-EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # of an expiry, beside name and key
+EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # the size of an entry, excluding the map name and key
 _ORDER = struct.Struct(">BQ")
 _URGENT, _TIME, _SESSION = 0, 1, 2
 
 
 class ExpiryEntry(NamedTuple):
-    """When the value expires that a key got at `revision`. If the key has changed since, this is obsolete."""
+    """The expiry of the value that was written to a key at `revision`. The entry is obsolete if the key has changed since."""
 
     revision: int
-    deadline_ms: int  # in elapsed time; 0: none
-    session: int  # 0: none
+    deadline_ms: int  # in elapsed time, or 0 for no deadline
+    session: int  # 0 if the key is not ephemeral
 
 
 class ExpiryIndex:
     """
-    The expiries of all maps.
+    An index of the expiring keys in all maps.
 
     Args:
-        urgent: The maps whose keys are due before all others, however many those are.
+        urgent: The names of maps whose expired keys are removed first, regardless of how many other keys are due.
 
     Attributes:
-        table: Name and key -> expiry. For snapshots.
+        table: The mapping from map name and key to expiry, which is included in snapshots.
     """
 
     def __init__(self, space: Space, urgent: frozenset[bytes]) -> None:
         self._urgent = urgent
         self.table = BytesTable(space)
-        # Derived: time and session of each expiry, in order. It has a space of its own, for it is not in snapshots.
+        # A derived index, sorted by deadline and by session. It has its own space because it is not part of snapshots.
         self._order = BytesTable(Space(space.reclaimer))
-        self._counts: dict[int, int] = {}  # session -> its expiries
+        self._counts: dict[int, int] = {}  # session -> the number of its ephemeral keys
 
     def __len__(self) -> int:
         return len(self.table)
@@ -57,7 +57,7 @@ class ExpiryIndex:
         self.load(_place(name, key), _RECORD.pack(*expiry))
 
     def load(self, place: bytes, record: bytes) -> None:
-        """Take a record of a snapshot."""
+        """Add an encoded entry, such as one from a snapshot, to the index."""
         self.table.put(place, record)
         _, deadline_ms, session = _RECORD.unpack(record)
         if deadline_ms:
@@ -67,7 +67,7 @@ class ExpiryIndex:
             self._counts[session] = self._counts.get(session, 0) + 1
 
     def discard(self, name: bytes, key: bytes) -> None:
-        """Forget an expiry, if there is one."""
+        """Remove a key's expiry, if it has one."""
         place = _place(name, key)
         record = self.table.delete(place)
         if record is None:
@@ -86,28 +86,28 @@ class ExpiryIndex:
         return _URGENT if place[_NAME_SIZE.size : _NAME_SIZE.size + size] in self._urgent else _TIME
 
     def count_of(self, session: int) -> int:
-        """How many keys end with a session."""
+        """Return the number of ephemeral keys that belong to `session`."""
         return self._counts.get(session, 0)
 
     def of_session(self, session: int) -> list[tuple[bytes, bytes]]:
-        """Map and key of all ephemeral keys of a session."""
+        """Return (map name, key) for each ephemeral key that belongs to `session`."""
         if session not in self._counts:
             return []
         return list(self._places(_ORDER.pack(_SESSION, session), _ORDER.pack(_SESSION, session + 1)))
 
     def keys_of(self, name: bytes, start: bytes, limit: int) -> list[bytes]:
-        """The first keys of a map that have an expiry, from `start` on."""
+        """Return up to `limit` keys of the map `name` that have an expiry, beginning at `start`."""
         prefix = _place(name, b"")
         places = [place for place, _ in islice(self.table.items(prefix + start), limit)]
         return [place[len(prefix) :] for place in places if place.startswith(prefix)]
 
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
-        """Map and key of the first keys whose ttl is over."""
+        """Return (map name, key) for up to `limit` keys whose ttl has expired, with urgent maps first."""
         due = [self._places(_ORDER.pack(kind, 0), _ORDER.pack(kind, now_ms + 1)) for kind in (_URGENT, _TIME)]
         return list(islice(chain(*due), limit))
 
     def first_ms(self) -> int | None:
-        """The earliest time at which a key expires."""
+        """Return the earliest deadline of any key, or None if no key has one."""
         if not len(self._order):
             return None
         firsts = [
@@ -122,7 +122,7 @@ class ExpiryIndex:
             yield entry[begin : begin + size], entry[begin + size :]
 
     def check_invariants(self) -> None:
-        """For tests."""
+        """Verify that the derived indexes match the table. Used by tests."""
         other = ExpiryIndex(Space(self.table._space.reclaimer), self._urgent)
         for place, record in self.table.items():
             other.load(place, record)

@@ -1,4 +1,4 @@
-"""The commands, conditions and writes that a member knows. Members of different versions compare them."""
+"""The commands, conditions and writes that a member supports, which members of different versions compare."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ __all__ = ["Feature", "known_features", "needed_features"]
 
 
 class Feature(NamedTuple):
-    """Something that a log entry can use."""
+    """A command, transaction condition or transaction write that a log entry can use."""
 
-    sort: int  # 0: a command, 1: a condition of transactions, 2: a write of transactions
+    sort: int  # 0 for a command, 1 for a condition, 2 for a write
     number: int
 
 
 def known_features() -> frozenset[Feature]:
-    """Everything that this version can apply."""
+    """Return all the features that this version of coordlib can apply."""
     return _features(COMMANDS, CONDITIONS, WRITES)
 
 
 def needed_features(command: bytes, limits: Limits) -> frozenset[Feature]:
-    """What a member must know to apply a valid command."""
+    """Return the features that a member must support in order to apply `command`, which must be valid."""
     declared, args, _ = decode_command(command, limits)
     if declared.name != "Transactions.decide":
         return _features([declared.number], (), ())

@@ -1,11 +1,12 @@
 """
-The revisions and positions that restores have lost.
+Tracking of the revisions and positions that were lost by restoring a backup.
 
-Nobody knows how far the original cluster went after its backup. So a restore skips all numbers that it can have given, and
-records them as a *gap*. Whoever brings a number in a gap has seen writes that are gone.
+There is no way to tell how far the original cluster advanced after the backup was taken. A restore therefore skips
+every number that the cluster could have issued, and records the range as a *gap*. A caller that presents a number
+inside a gap has seen writes that no longer exist.
 
-A gap is `[kept, resumed]`: the last number of the backup, and the one before the first new number. Both stand for the same
-moment, and those between them are lost. Gaps are in ascending order.
+A gap is `[kept, resumed]`, where `kept` is the last number in the backup and `resumed` is the number just before the
+first new one. Both refer to the same state, and the numbers between them are lost. Gaps are kept in ascending order.
 """
 
 from typing import TypeAlias
@@ -19,16 +20,21 @@ Gaps: TypeAlias = list[list[int]]
 
 def check_not_lost(gaps: Gaps, what: str, number: int) -> None:
     """
-    Check a revision or position that comes from an application. `what` is one of these two words.
+    Check that a number supplied by an application was not lost in a restore.
+
+    Args:
+        what: Either "revision" or "position", for use in the error message.
 
     Raises:
-        RevisionCompacted: It is in a gap. The error has `kept`, and `oldest` is the first number after the gap.
+        RevisionCompacted: The number lies in a gap. The error's `kept` is the last number before the gap, and its
+            `oldest` is the first number after it.
     """
     for kept, resumed in gaps:
         if kept < number < resumed:
             raise RevisionCompacted(
-                f"{what} {number} is lost: the cluster was restored to {what} {kept}, and went on with {resumed + 1}. "
-                "What you have built from it may have writes that are gone: build it anew",
+                f"{what} {number} is lost: the cluster was restored to {what} {kept}, and continued from "
+                f"{resumed + 1}. Any state that you derived from it may include writes that no longer "
+                "exist, so rebuild that state",
                 revision=number,
                 oldest=resumed + 1,
                 kept=kept,
@@ -36,7 +42,7 @@ def check_not_lost(gaps: Gaps, what: str, number: int) -> None:
 
 
 def without_gaps(gaps: Gaps, number: int) -> int:
-    """How many numbers up to this one are outside of gaps."""
+    """Count the numbers up to and including `number` that were not skipped by a gap."""
     skipped = 0
     for kept, resumed in gaps:
         skipped += max(0, min(number, resumed) - kept)
@@ -44,7 +50,7 @@ def without_gaps(gaps: Gaps, number: int) -> int:
 
 
 def with_gaps(gaps: Gaps, count: int) -> int:
-    """The lowest number for which `without_gaps` gives this count."""
+    """Return the lowest number for which `without_gaps` returns `count`."""
     number = count
     for kept, resumed in gaps:
         if number > kept:

@@ -1,7 +1,8 @@
-"""The changes of one map, newest last. Watches and clients' copies follow them, and old revisions are read from them.
+"""
+The change history of a map, oldest first. It feeds watches and client-side copies, and serves reads at old revisions.
 
-A change holds the record that it made and the one that it replaced. Both belong to the table of the map or to the key's next
-change as well, so no value is copied. `Maps` decides when the oldest changes are dropped.
+Each change refers to the record that it wrote and the record that it replaced. These objects are shared with the map's
+table and with the key's other changes, so no value is copied. `Maps` decides when the oldest changes are dropped.
 """
 
 from __future__ import annotations
@@ -29,18 +30,18 @@ __all__ = [
 
 ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
 """
-Revision, date in ms, key, new record, old record (None: the key was not there), number of the key's previous change, elapsed
-time in ms.
+One change: its revision, date in ms, key, new record, old record (None if the key was absent), the number of the key's
+previous change, and the elapsed time in ms.
 """
 
-# What a change costs beside its key and the old record (measured).
+# The measured memory cost of a change, excluding its key and old record.
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
 _DROPPED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)
-LOOKAHEAD: Final = 1000  # changes: in about 0.05 ms
+LOOKAHEAD: Final = 1000  # changes; takes about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
-DROPS_MAX: Final = 512  # changes that one command drops: in about 0.2 ms
-SHRINK_BYTES_MAX: Final = 2 << 20  # freed in one step: more than the largest change adds
+DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
+SHRINK_BYTES_MAX: Final = 2 << 20  # bytes freed per step, which exceeds the size of the largest change
 _HEADER = struct.Struct(">QQQ")
 _CHANGE = struct.Struct(">QQQ")
 _revision_of = itemgetter(0)
@@ -49,17 +50,17 @@ _elapsed_of = itemgetter(6)
 
 class History:
     """
-    The changes of one map after the revision `compacted`.
+    The changes made to one map after the revision `compacted`.
 
     Args:
-        compacted: What was changed at this revision or before is not known, or known only in part.
-        changes_max: How many changes are kept, at least. 0: none.
-        age_ms_max: For how long, in elapsed time.
+        compacted: The revision at or before which changes are missing or incomplete.
+        changes_max: The number of changes to keep, or 0 to keep none. A surplus is dropped in batches.
+        age_ms_max: How long to keep changes, in elapsed time.
 
     Attributes:
-        count: How many changes there are.
-        count_due: From how many on the surplus is dropped.
-        size_bytes: Keys, replaced records, and `CHANGE_OVERHEAD_BYTES` for each change.
+        count: The number of changes currently kept.
+        count_due: The count at which surplus changes are dropped.
+        size_bytes: The total size of the keys and replaced records, plus `CHANGE_OVERHEAD_BYTES` per change.
     """
 
     __slots__ = (
@@ -83,28 +84,28 @@ class History:
         self.count = 0
         self.size_bytes = 0
         self._changes: list[ChangeFields] = []
-        self._dropped = 0  # changes at the beginning of the list that are no longer there
-        self._shift = 0  # the number of the first change in the list. Each member has its own numbers
+        self._dropped = 0  # the number of dropped slots at the start of the list
+        self._shift = 0  # the number of the first change in the list; numbering is local to each member
         self._last: dict[bytes, int] = {}  # the number of each key's last change
-        # For `has_changed`: the keys of the newest changes, and of how many. -1: it was not called since the last change.
+        # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. Each change resets it to -1.
         self._sorted_keys: list[bytes] = []
         self._sorted_count = -1
 
     def configure(self, changes_max: int, age_ms_max: int) -> None:
-        """Change how much is kept. What is too much now is dropped later."""
+        """Set the retention limits. Changes that exceed the new limits are dropped later, not by this call."""
         self.changes_max = changes_max
         self.age_ms_max = age_ms_max
         self.count_due = changes_max + 1 + min(DROPS_MAX // 2, changes_max // 4)
 
     @property
     def revision(self) -> int:
-        """Of the last change, whether it is kept or not."""
+        """The revision of the most recent change, even if that change has been dropped."""
         return self._changes[-1][0] if self.count else self.compacted
 
     def add(
         self, revision: int, date_ms: int, elapsed_ms: int, key: bytes, new: bytes | None, old: bytes | None
     ) -> int:
-        """Add a change. Returns its size in bytes."""
+        """Append a change to the history, and return its size in bytes."""
         changes, last = self._changes, self._last
         number = self._shift + len(changes)
         changes.append((revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms))
@@ -117,7 +118,7 @@ class History:
         return size
 
     def drop(self, count: int) -> int:
-        """Drop the oldest changes. Returns their size in bytes."""
+        """Drop the `count` oldest changes, and return their total size in bytes."""
         changes, last = self._changes, self._last
         position = self._dropped
         number = self._shift + position
@@ -140,7 +141,10 @@ class History:
         return size
 
     def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
-        """Yield the changes after a revision with start <= key < stop, oldest first. None: there is no end."""
+        """
+        Yield the changes after `revision` with start <= key < stop, oldest first. A `stop` of None means no upper
+        bound.
+        """
         if revision >= self.revision:
             return
         if stop == start + b"\0":
@@ -155,16 +159,17 @@ class History:
 
     def has_changed(self, revision: int, start: bytes, stop: bytes | None) -> bool:
         """
-        Whether a key with start <= key < stop has changed after a revision.
+        Return True if any key with start <= key < stop has changed after `revision`.
 
-        A transaction may ask this for thousands of ranges. So the second call sorts the changed keys, and later ones bisect.
+        A transaction may check thousands of ranges, so the second call sorts the changed keys and later calls use
+        bisection.
         """
         if self._sorted_count < 0:
             self._sorted_count = 0
             return next(self.since(revision, start, stop), None) is not None
         first = self.first_after(revision)
         if self.end - first > self._sorted_count:
-            # At least twice as many as before: each call may have an older revision.
+            # At least double the number of sorted changes, because each call may ask about an older revision.
             self._sorted_count = min(self.count, max(self.end - first, 2 * self._sorted_count))
             self._sorted_keys = sorted({change[2] for change in self._changes[-self._sorted_count :]})
         keys = self._sorted_keys
@@ -172,34 +177,35 @@ class History:
         return any(self._last.get(keys[place], -1) >= first for place in range(bisect_left(keys, start), end))
 
     def first_after(self, revision: int) -> int:
-        """The number of the first change after a revision."""
+        """Return the number that identifies the first change after `revision`."""
         return self._shift + bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
     def take(self, first: int, end: int) -> list[ChangeFields] | None:
-        """The changes with these numbers, without `end`. None: some have been dropped."""
+        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them has been dropped."""
         position = first - self._shift
         return None if position < self._dropped else self._changes[position : end - self._shift]
 
     @property
     def end(self) -> int:
-        """The number of the next change."""
+        """The number that the next change will be given."""
         return self._shift + len(self._changes)
 
     def versions(
         self, key: bytes, present: bytes | None, at: int | None = None
     ) -> Iterator[tuple[int | None, int | None, bytes | None]]:
         """
-        Yield revision, date in ms and record of each version of a key, newest first. None: it was not there.
+        Yield (revision, date in ms, record) for each version of `key`, newest first. The record is None if the key was
+        absent.
 
-        The last one has no revision and no time: it is what the oldest change has replaced.
+        The last item is the version that the oldest retained change replaced, so its revision and date are None.
 
         Args:
-            present: The record that the map has for the key.
-            at: Leave out what is newer than this revision.
+            present: The key's current record in the map.
+            at: If given, omit versions that are newer than this revision.
         """
         number, first = self._last.get(key, -1), self._shift + self._dropped
         if at is not None:
-            # A key that changes often has its next change soon, and may have very many later ones. Others have few.
+            # For a frequently changed key, a short forward scan avoids walking back through its many later changes.
             begin = self.first_after(at) - self._shift
             for change in self._changes[begin : begin + LOOKAHEAD]:
                 if change[2] == key:
@@ -212,31 +218,34 @@ class History:
         yield None, None, present
 
     def due_ms(self) -> int | None:
-        """The elapsed time at which old changes are to be dropped. 0: there are too many. None: there are none."""
+        """
+        Return the elapsed time at which changes should next be dropped: 0 if there are too many, or None if there are
+        none.
+        """
         if self.count >= self.count_due:
             return 0
-        # A sixteenth later than necessary: so it is not done for each change.
+        # Wait an extra sixteenth of the maximum age, so that changes are dropped in batches.
         return self._changes[self._dropped][6] + self.age_ms_max * 17 // 16 + 1 if self.count else None
 
     def drop_due(self, now_ms: int) -> int:
-        """Drop changes that are too many or too old, at most `DROPS_MAX`. Returns their size in bytes."""
+        """Drop up to `DROPS_MAX` changes that exceed the count or age limit, and return their total size in bytes."""
         first = self._dropped
         end = min(len(self._changes), first + DROPS_MAX)
         old = bisect_left(self._changes, now_ms - self.age_ms_max, first, end, key=_elapsed_of) - first
         return self.drop(min(DROPS_MAX, max(old, self.count - self.changes_max)))
 
     def count_after(self, revision: int) -> int:
-        """How many changes there are after a revision."""
+        """Return the number of retained changes that are newer than `revision`."""
         return len(self._changes) - bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
     def parts(self) -> list[list[ChangeFields]]:
-        """The changes in small lists, to be freed one after the other."""
+        """Split the changes into small lists, so that they can be freed incrementally."""
         return [self._changes[first : first + DROPS_MAX] for first in range(0, len(self._changes), DROPS_MAX)]
 
     # --- in snapshots: a header, then the changes without their new records -------------------------------
 
     def view(self) -> HistoryView:
-        """The history as it is now."""
+        """Return a frozen view of the current history, for writing to a snapshot."""
         header = _HEADER.pack(self.compacted, self.changes_max, self.age_ms_max)
         return HistoryView(header, self._changes[self._dropped :])
 
@@ -245,7 +254,7 @@ class History:
         return cls(*_HEADER.unpack(header))
 
     def load(self, key: bytes, record: bytes, present: bytes | None) -> None:
-        """Take the next change of a view. `present` is the record that the map has for the key."""
+        """Append the next change from a snapshot. `present` is the key's current record in the map."""
         revision, date_ms, elapsed_ms = _CHANGE.unpack_from(record)
         old = record[_CHANGE.size :] or None
         number = self._last.get(key)
@@ -255,7 +264,7 @@ class History:
         self.add(revision, date_ms, elapsed_ms, key, present, old)
 
     def check_invariants(self, table: dict[bytes, bytes]) -> None:
-        """For tests. `table`: the map at present."""
+        """Verify that the history is consistent with itself and with `table`, the map's current content. Used by tests."""
         changes = self._changes[self._dropped :]
         records: dict[bytes, bytes | None] = {}
         last: dict[bytes, int] = {}
@@ -274,13 +283,13 @@ class History:
 
 class Rewind:
     """
-    Takes a map back to an earlier revision, in small steps.
+    An incremental reconstruction of a map as it was at an earlier revision.
 
     Args:
-        view: Of the map as it is now. It must stay open.
+        view: A view of the map's current content, which must stay open during the reconstruction.
 
     Attributes:
-        table: The map at that revision, as soon as `step` has returned True.
+        table: The map's content at `revision`. It is complete once `step` has returned True.
     """
 
     __slots__ = ("_end", "_history", "_next", "_seen", "table")
@@ -293,7 +302,12 @@ class Rewind:
         self._seen: set[bytes] = set()
 
     def step(self) -> bool | None:
-        """Go on for a few milliseconds at most. True: done. None: it will never be, because changes have been dropped."""
+        """
+        Undo the next batch of changes, which takes a few milliseconds at most.
+
+        Return True if the rewind is complete, False if more steps are needed, or None if the changes it needs have been
+        dropped.
+        """
         if self._next < self._end:
             changes = self._history.take(self._next, min(self._end, self._next + REWOUND_MAX))
             if changes is None:
@@ -301,7 +315,7 @@ class Rewind:
             self._next += len(changes)
             seen, table = self._seen, self.table
             for _, _, key, _, old, _, _ in changes:
-                # The first change after the revision has replaced what the key had then.
+                # A key's first change after the revision holds the record that the key had at that revision.
                 if key not in seen:
                     seen.add(key)
                     if old is None:
@@ -312,7 +326,7 @@ class Rewind:
 
 
 class HistoryView:
-    """A history as it was. Made by `History.view`."""
+    """A frozen view of a map's history, as returned by `History.view`."""
 
     __slots__ = ("_changes", "_header")
 
@@ -321,7 +335,10 @@ class HistoryView:
         self._changes = changes
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """Yield [key, record, key, record, ...], in lists that end with the first item to reach `CHUNK_BYTES`."""
+        """
+        Yield the history as lists of [key, record, key, record, ...], starting a new list once one reaches
+        `CHUNK_BYTES`.
+        """
         chunk = [b"", self._header]
         size = 0
         for revision, date_ms, key, _, old, _, elapsed_ms in self._changes:
@@ -339,6 +356,6 @@ class HistoryView:
 
 
 def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
-    """Split the rows of `Maps.changes` into those of complete log entries, and those of one that continues on the next page."""
+    """Split a page from `Maps.changes` into the rows of complete log entries and those of an entry that is cut short."""
     end = bisect_right(rows, up_to, key=itemgetter(1))
     return rows[:end], rows[end:]

@@ -1,18 +1,22 @@
-"""Windows of id time: who may mint ids with which worker number, and for which stretch of time.
+"""
+The allocation of id windows, which determine who may mint ids with which worker number and for what period.
 
-A *generator* is a name with a layout, which its first use fixes for ever. Its time is counted in units since its epoch. A
-*window* is a half-open stretch [from, until) of that time. It is granted to one *lease* of one worker. Ids are minted only
-inside windows, each combination of time and sequence once.
+A *generator* is a name together with a layout, which is fixed permanently on first use. A generator measures time in
+units since its epoch. A *window* is a half-open interval [from, until) of that time, and is granted to one *lease* of
+one worker. Ids are minted only inside windows, and each combination of time and sequence is used only once.
 
-Invariant: any two windows that were ever granted for the same name and worker are disjoint. That alone makes ids unique,
-whatever clocks, pauses, partitions, forks and restarts do. The date only decides how soon a worker is given away again.
+Invariant: any two windows ever granted for the same name and worker are disjoint. This alone makes ids unique,
+regardless of clocks, pauses, partitions, forks and restarts. The date only determines how soon a worker can be
+reassigned.
 
-A lease outlives the session that asked for it: minting goes on without contact. It ends by time, by its return, or by a
-skip. Its clock is the date plus an *offset*, if its window had to begin later than the date. So a renewal gives its full
-time also while ids run ahead, after a skip.
+A lease outlives the session that requested it, so that minting can continue without contact with the cluster. It lasts
+until it expires, is returned, or is revoked by a skip. If its window had to begin later than the current date, the
+lease's clock is the date plus an *offset*. A renewal therefore grants a full window even when ids are running ahead
+after a skip.
 
-If the date is corrected backwards, windows stay where they are. A worker whose window is then *stranded* far ahead stays
-with its holder, whose ids must go on rising. Other processes get it only if no other worker is left.
+If the date is corrected backwards, existing windows do not move. A worker whose window is left *stranded* far in the
+future stays with its holder, whose ids must keep increasing. Other processes receive it only if no other worker is
+available.
 """
 
 import struct
@@ -41,10 +45,11 @@ from coordlib.machine.table import BytesTable
 __all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "GeneratorLayout", "IdWindows"]
 
 DEFAULT_EPOCH_MS = 1_735_689_600_000
-"""2025-01-01T00:00Z: what a layout with epoch 0 gets. Disk: never changed, logs are replayed with it."""
+"""The epoch used when a layout specifies 0: 2025-01-01T00:00Z. Disk: must never change, because log replay depends on it."""
 
-HISTORY_MAX = 8  # windows remembered for each worker, the present one included
-SKIP_MS_MAX = 366 * 24 * 60 * 60 * 1000  # a floor in microseconds would end a cluster's ids for good
+HISTORY_MAX = 8  # windows remembered per worker, including the current one
+# A floor mistakenly given in microseconds would exhaust the ids permanently.
+SKIP_MS_MAX = 366 * 24 * 60 * 60 * 1000
 _SKIP_LEASES_BITS = 15  # see `IdWindows.skip`
 _GENERATORS_SHOWN = 1000
 _NUMBER = struct.Struct(">Q")
@@ -80,9 +85,9 @@ WindowMs: TypeAlias = Annotated[int, _check_window]
 
 class GeneratorLayout(NamedTuple):
     """
-    How a generator composes its ids, as far as it is replicated.
+    The replicated part of a generator's layout, which defines how the bits of an id are arranged.
 
-    Disk: the order of fields is part of commands and of the snapshot format.
+    Disk: the order of the fields is part of the command and snapshot formats.
     """
 
     time_bits: int
@@ -90,7 +95,7 @@ class GeneratorLayout(NamedTuple):
     worker_bits: int
     unit_ms: int
     epoch_ms: int
-    worker_is_lowest: int  # 1: time, sequence, worker; 0: time, worker, sequence. From the highest bit down
+    worker_is_lowest: int  # from the highest bit: time, sequence, worker if 1; time, worker, sequence if 0
 
     @property
     def workers(self) -> int:
@@ -98,15 +103,15 @@ class GeneratorLayout(NamedTuple):
 
     @property
     def units(self) -> int:
-        """How many units there are without an id that needs bit 63."""
+        """The number of time units that the layout can represent without setting bit 63 of an id."""
         return 1 << min(self.time_bits, 63 - self.sequence_bits - self.worker_bits)
 
     def unit_at(self, now_ms: int) -> int:
-        """The first unit that begins at `now_ms` or later; 0 before the epoch."""
+        """Return the first time unit that begins at or after `now_ms`, or 0 if `now_ms` is before the epoch."""
         return max(0, -((self.epoch_ms - now_ms) // self.unit_ms))
 
     def window(self, window_ms: int) -> int:
-        """How many units a window of this length has, at least one."""
+        """Convert a window length from milliseconds to time units, with a minimum of one unit."""
         return max(1, window_ms // self.unit_ms)
 
     def __str__(self) -> str:
@@ -118,21 +123,21 @@ class GeneratorLayout(NamedTuple):
 
 
 class _Worker(NamedTuple):
-    """A worker that was used. Disk: the order of fields is part of the snapshot format."""
+    """The record of a worker number that has been leased. Disk: the order of the fields is part of the snapshot format."""
 
     lease: int
-    offset: int  # by how many units the lease's clock runs ahead of the date
+    offset: int  # the number of units by which the lease's clock is ahead of the date
     is_returned: bool
-    windows: list[tuple[int, int, str]]  # (from, until, owner), HISTORY_MAX at most. The last is of the lease
+    windows: list[tuple[int, int, str]]  # up to HISTORY_MAX of (from, until, owner); the last is current
 
     @property
     def free_at(self) -> int:
-        """The unit of the date at which the worker is free."""
+        """The date, in time units, at which this worker becomes free."""
         return self.windows[-1][1] - self.offset
 
 
 class _Generator:
-    """A layout, and when each of its workers becomes free. Derived from the tables."""
+    """A generator's layout and an index of when each of its workers becomes free, derived from the tables."""
 
     __slots__ = ("free_at", "heap", "layout")
 
@@ -140,8 +145,8 @@ class _Generator:
         self.layout = layout
         # Invariant: the workers used are 0 .. len(free_at) - 1.
         self.free_at: dict[int, int] = {}
-        # Invariant: (unit, worker) for each worker used, with its time in `free_at` or an earlier one. A renewal leaves the old
-        # entry, which is corrected when it comes to the top. So the choice of a worker depends on `free_at` alone.
+        # Invariant: each used worker has a (unit, worker) entry no later than its time in `free_at`. A renewal leaves
+        # the old entry, which is corrected when it reaches the top, so the choice of worker depends only on `free_at`.
         self.heap: list[tuple[int, int]] = []
 
     def set_free_at(self, worker: int, unit: int) -> None:
@@ -152,7 +157,7 @@ class _Generator:
             if len(self.heap) > 2 * len(self.free_at) + 64:
                 self.heap = sorted([(at, number) for number, at in self.free_at.items()])
         else:
-            # Renewed workers are mostly the ones that would be free first. Correct a few now, so that `first_free` is quick.
+            # Renewed workers tend to be near the top of the heap. Correct a few entries now to keep `first_free` fast.
             for _ in range(2):
                 self._correct_first()
 
@@ -161,13 +166,13 @@ class _Generator:
         self.heap = [(0, worker) for worker in sorted(self.free_at)]
 
     def first_free(self) -> tuple[int, int] | None:
-        """(unit, worker) of the worker that becomes free first, or has been free for longest. None if none was used."""
+        """Return (unit, worker) for the worker with the earliest free time, or None if no worker has been used."""
         while self._correct_first():
             pass
         return self.heap[0] if self.heap else None
 
     def _correct_first(self) -> bool:
-        """Give the first entry its worker's present time. Returns whether it had another."""
+        """Update the top heap entry to its worker's actual free time, and return True if it was out of date."""
         if self.heap:
             unit, worker = self.heap[0]
             actual = self.free_at[worker]
@@ -178,7 +183,7 @@ class _Generator:
 
 
 class IdWindows(Kind):
-    """All generators, and the windows of their workers."""
+    """The replicated state of all id generators and the windows granted to their workers."""
 
     FIELDS = ("ahead_ms", "fence", "floor_ms", "last_lease")
     TABLES = ("layouts", "workers")  # in this order: a worker needs its generator
@@ -189,26 +194,27 @@ class IdWindows(Kind):
         self.workers = BytesTable(context)  # name and worker (8) -> _Worker
         self._generators: dict[bytes, _Generator] = {}  # derived from both
         self.last_lease = 0
-        self.fence = 0  # a skip has ended the leases up to this one
-        self.floor_ms = 0  # no window begins before it
-        self.ahead_ms = 0  # no lease has a larger offset
+        self.fence = 0  # leases up to this number were revoked by a skip
+        self.floor_ms = 0  # no new window begins before this date
+        self.ahead_ms = 0  # an upper bound on the offset of any lease
 
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(48, KeyRole.CLIENT)
     def lease(self, name: Name, layout: LayoutFields, window_ms: WindowMs) -> Reply:
         """
-        Lease a worker that nobody else has, and a window that overlaps with no other.
+        Lease an available worker number, together with a window that overlaps none of that worker's earlier windows.
 
-        Reply: worker, lease, from unit, until unit, present unit of the lease's clock, epoch in ms.
+        Reply with the worker, the lease, the window's from and until units, the lease clock's current unit, and the
+        epoch in ms.
 
         Args:
-            layout: The fields of `GeneratorLayout`. An epoch of 0 is the cluster's own.
+            layout: The fields of a `GeneratorLayout`. An epoch of 0 selects `DEFAULT_EPOCH_MS`.
 
         Raises:
-            ConditionFailed: The name has another layout.
+            ConditionFailed: The name is already in use with a different layout.
             QuotaExceeded: All workers are leased, or there are too many generators.
-            IdOverflow: The layout's time is used up.
+            IdOverflow: The layout's time range is exhausted.
         """
         wanted = GeneratorLayout(*layout)
         if wanted.epoch_ms == 0:
@@ -233,8 +239,8 @@ class IdWindows(Kind):
         begin = max(now, ended, wanted.unit_at(self.floor_ms))
         if begin >= wanted.units:
             raise IdOverflow(
-                f"the time of ids {_shown(name)} ({wanted}) is used up: go on under another name with a later "
-                "epoch or more bits of time",
+                f"the time of ids {_shown(name)} ({wanted}) is used up: switch to another name with a "
+                "later epoch or more bits of time",
                 name=name,
                 units=wanted.units,
             )
@@ -245,7 +251,8 @@ class IdWindows(Kind):
             self._generators[name] = generator
             self.layouts.put(name, encode(tuple(wanted)))
         self.last_lease += 1
-        self.ahead_ms = max(self.ahead_ms, (begin - now - 1) * wanted.unit_ms)  # 1: both are rounded
+        # Subtract 1 because both are rounded.
+        self.ahead_ms = max(self.ahead_ms, (begin - now - 1) * wanted.unit_ms)
         window = (begin, until, self.context.owner_of(self.context.session))
         held = _Worker(self.last_lease, begin - now, False, [*windows[1 - HISTORY_MAX :], window])
         self._put(generator, key, worker, held)
@@ -253,7 +260,7 @@ class IdWindows(Kind):
 
     @lease.before_append
     def _check_lease(self, name: bytes, layout: Sequence[int], window_ms: int) -> None:
-        # Whether a worker is free is known only at the date of the command.
+        # Whether a worker is free depends on the date at which the command is applied, so it is not checked here.
         count, maximum = len(self._generators), self.context.limits.id_generators_max
         if count >= maximum and name not in self._generators:
             raise exceeded("id_generators_max", maximum, count + 1)
@@ -261,13 +268,14 @@ class IdWindows(Kind):
     @command(49, KeyRole.CLIENT)
     def renew(self, name: Name, worker: Uint, lease: Uint, window_ms: WindowMs, id_unit: Uint = 0) -> Reply:
         """
-        Extend the window of a lease, never shorten it. Reply: until unit, present unit of the lease's clock.
+        Extend a lease's window, and reply with its new end and the lease clock's current unit. A window never shrinks.
 
         Args:
-            id_unit: The holder's id time. It is the clock of a stranded lease, up to `SKIP_MS_MAX` after its window.
+            id_unit: The time unit of the holder's ids. A stranded lease uses it as its clock, up to `SKIP_MS_MAX`
+                beyond the end of its window.
 
         Raises:
-            NotHolder: The lease has ended, or the worker has another.
+            NotHolder: The lease is no longer valid, or the worker has been leased again.
         """
         generator, key, held = self._held(name, worker, lease)
         begin, until, owner = held.windows[-1]
@@ -285,16 +293,16 @@ class IdWindows(Kind):
     @command(50, KeyRole.CLIENT)
     def return_(self, name: Name, worker: Uint, lease: Uint, used_until: Uint) -> Reply:
         """
-        End a lease. Its time from the unit `used_until` on is free again. Reply: until unit.
+        Give up a lease, freeing its window from the unit `used_until` onwards, and reply with the window's new end.
 
-        Sent again, it has the same reply and changes nothing.
+        Repeating the command changes nothing and produces the same reply.
 
         Raises:
-            NotHolder: The worker has another lease.
+            NotHolder: The worker has been leased again.
         """
         generator, key, held = self._held(name, worker, lease)
         begin, until, owner = held.windows[-1]
-        # The first return counts: a second one with a smaller mark must not free time that was used.
+        # Only the first return counts, because a second one with a lower mark must not free time that was used.
         if not held.is_returned:
             until = max(begin, min(until, used_until))
             held.windows[-1] = (begin, until, owner)
@@ -304,9 +312,10 @@ class IdWindows(Kind):
     @command(51, KeyRole.MEMBER)
     def skip(self, floor_ms: Time) -> Reply:
         """
-        After a restore from a backup: end all leases, and begin no window of any generator before the floor.
+        Revoke all leases and prevent any new window from beginning before `floor_ms`. Used after restoring a backup.
 
-        A floor that is no later than the present one changes nothing. Reply: present floor in ms, was it raised.
+        Nothing changes unless `floor_ms` is later than the current floor. Reply with the resulting floor in ms and
+        whether it was raised.
         """
         now_ms = self.context.date_ms
         if floor_ms > now_ms + self.lead_ms() + SKIP_MS_MAX:
@@ -316,10 +325,11 @@ class IdWindows(Kind):
         is_raised = floor_ms > self.floor_ms
         if is_raised:
             self.floor_ms = floor_ms
-            # Ahead by the floor; or by the last window of a worker that is given away at once, whose lease was ahead itself.
+            # A lease can be ahead because of the floor, or because it follows the window of a revoked lease that was
+            # ahead.
             self.ahead_ms = max(floor_ms - now_ms, self.ahead_ms + self.context.limits.ids_window_ms_max)
-            # The lost history may have given the same numbers to other leases. It cannot have come so far: that would be
-            # 32,768 leases in each millisecond since 1970.
+            # The lost history may have issued the next lease numbers already. It cannot have reached this value, which
+            # would take 32,768 leases in every millisecond since 1970.
             self.last_lease = self.fence = max(self.last_lease, floor_ms << _SKIP_LEASES_BITS)
             for generator in self._generators.values():
                 generator.free_all()
@@ -330,7 +340,10 @@ class IdWindows(Kind):
     @query(48, KeyRole.READ_ONLY)
     def info(self, name: Name) -> Reply:
         """
-        Reply: layout or None, number of workers, how many were ever used, how many are leased, present unit, floor in ms.
+        Describe the generator `name`.
+
+        Reply with its layout (None if it does not exist), its numbers of total, ever used and currently leased workers,
+        the current time unit, and the floor in ms.
         """
         generator = self._generators.get(name)
         if generator is None:
@@ -342,7 +355,7 @@ class IdWindows(Kind):
 
     @query(49, KeyRole.READ_ONLY)
     def owner(self, name: Name, worker: Uint, unit: Uint) -> Reply:
-        """Reply: owner of the worker at that unit, None if unknown. The last `HISTORY_MAX` windows are remembered."""
+        """Reply with the owner of `worker` at time `unit`, or None if that is not within its last `HISTORY_MAX` windows."""
         record = self.workers.get(_key(name, worker))
         if record is not None:
             for begin, until, owner in _decoded(record).windows:
@@ -352,7 +365,7 @@ class IdWindows(Kind):
 
     @query(50, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[name, layout, workers ever used], ...] sorted by name, are there more, `lead_ms`."""
+        """List generators by name. Reply with [name, layout, workers ever used] rows, whether more follow, and `lead_ms`."""
         limit = max(1, min(limit, _GENERATORS_SHOWN))
         names = sorted([name for name in self._generators if after is None or name > after])
         rows = [
@@ -379,7 +392,7 @@ class IdWindows(Kind):
         return {"id_generators": len(self.layouts), "id_workers": len(self.workers)}
 
     def check_invariants(self) -> None:
-        """Windows are disjoint, and everything that is derived agrees with its source."""
+        """Verify that each worker's windows are disjoint, and that the derived indexes match the tables."""
         seen: dict[bytes, dict[int, int]] = {name: {} for name in self._generators}
         for key, record in self.workers.items():
             name, (worker,) = key[: -_NUMBER.size], _NUMBER.unpack(key[-_NUMBER.size :])
@@ -404,9 +417,10 @@ class IdWindows(Kind):
 
     def lead_ms(self) -> int:
         """
-        How far a lease's clock can be ahead of the date, in any history that goes on from this state.
+        Return an upper bound on how far any lease's clock can get ahead of the date, starting from the current state.
 
-        That holds until the next skip, or the next correction of the date. A restore skips so much more.
+        The bound holds until the next skip or the next correction of the date. A restore adds it to the time that it
+        skips.
         """
         lead_ms = max(0, self.floor_ms - self.context.date_ms - self.ahead_ms)
         for generator in self._generators.values():
@@ -417,14 +431,18 @@ class IdWindows(Kind):
         return self.ahead_ms + lead_ms
 
     def _is_stranded(self, layout: GeneratorLayout, units_left: int) -> bool:
-        """Whether a lease has more time left than it can have got: the date has gone back."""
+        """
+        Return True if a lease has more time left than could have been granted, which means that the date has moved
+        back.
+        """
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
 
     def _choose(self, name: bytes, generator: _Generator, now: int) -> int:
         """
-        A worker that was never used, else the free one whose window ended longest ago.
+        Choose a worker to lease, preferring an unused one, and otherwise the one that has been free for longest.
 
-        From half of `id_workers_max` on it is the other way round. So restarts do not use up the room of new names.
+        Once half of `id_workers_max` is used, the preference is reversed, so that restarts leave room for new
+        generators.
         """
         used, workers = len(generator.free_at), generator.layout.workers
         has_unused = used < workers

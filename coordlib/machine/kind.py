@@ -1,7 +1,8 @@
-"""What a kind of replicated state consists of, and what the machine tells it.
+"""
+The base class for each kind of replicated state, and the context that the state machine provides to it.
 
-A kind is one module with one subclass of `Kind`, and an entry in `machine.machine.KINDS`. It does not import other kinds: what
-it may know of them is in its `Context`.
+A kind is a module with one subclass of `Kind`, plus an entry in `machine.machine.KINDS`. Kinds do not import each
+other. Anything that one needs from another is available through the `Context`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ Contacts = Callable[[], dict[str, tuple[str, bool]]]
 
 
 class MachineProgress(NamedTuple):
-    """How far a machine has come: its last log index, and the position of its newest event."""
+    """A state machine's progress, given by its last applied log index and the position of its newest event."""
 
     revision: int
     position: int
@@ -32,52 +33,59 @@ BEGINNING: Final = MachineProgress(0, 0)
 
 
 class EventUnavailable(Exception):
-    """This member is fetching an event from another one. The query has to be asked again."""
+    """Raised when this member is still fetching an event from another member, so the query must be retried."""
 
 
 class EventSource(Protocol):
-    """Where this member keeps the events of streams."""
+    """The interface to this member's storage for stream events."""
 
     @property
     def first(self) -> int:
-        """The oldest event that is there."""
+        """The position of the oldest stored event."""
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         """
-        Events from `position` on, which must be there. The first one comes whatever its size.
+        Read consecutive events starting at `position`, which must exist. The first is returned even if it is too large.
 
         Raises:
-            EventUnavailable, EventDamaged: The first one is damaged.
-            FatalError: They cannot be read: stop the node.
+            EventUnavailable, EventDamaged: The first event is damaged.
+            FatalError: The events cannot be read, and the node must stop.
         """
 
 
 class Context(Space):
     """
-    What every kind may know beside its own state. All kinds of one machine share it.
+    The information and services that are shared by all the kinds of state in one state machine.
 
     Attributes:
-        kinds: Every kind, by its class.
-        index: Log index of the command that is applied, or was applied last.
-        now_ms: Its elapsed time, for durations. Never goes back, and never jumps.
+        kinds: The instance of each kind, keyed by its class.
+        index: The log index of the command that is being applied, or was applied last.
+        now_ms: The elapsed time of that command, for measuring durations. It never goes backwards or jumps.
         date_offset_ms: The date minus the elapsed time.
-        session, sequence: The request that the command belongs to. 0: it was sent outside of sessions.
-        effects: What the command has made true, for the node.
-        pending_bytes: Size of the commands that are in the log and not applied yet. 0 while a command is applied.
-        admit_events: Takes the size of new events, and raises if a disk has no room. None while a command is applied.
-        leader_clock: What the leader would log as the elapsed time now. None on other members.
-        news: What has changed since the node last looked: topic -> its keys that have changed, in any order. The topics are
-            those of `Query.topics`. None: nobody waits for news.
-        quiet: The present query has waited, and had no news up to here. So it misses nothing that was dropped before.
-        events: Those that earlier commands have appended. For queries only.
-        contacts: Member -> where this member looks for it, and whether it answers. For queries only.
-        scan_items_max, scans_max: For queries that read page by page. Each node may have its own. See `Tuning`.
-        is_readable: False while a client changes its copy of the maps, and after its end. Members never clear it.
-        is_alive: Whether a session is alive. Set by the sessions, as are the next two.
-        owner_of: The name that a session gave itself, empty if it has ended.
-        withdraw: Makes sure that an earlier request of the present session is refused if it still arrives.
-        check_guard: Raises `LockLost` unless the lock's holder has this token. Set by the locks, as are the next two.
-        pin: Takes guards that hold, a gtid and its prepared branches. The locks do not pass on before `unpin` of each branch.
+        session, sequence: The request to which the command belongs, or 0 if it was not sent within a session.
+        effects: The effects that the command has caused, for the node to act on.
+        pending_bytes: The size of the commands that are in the log but not yet applied. It is 0 while a command is
+            being applied.
+        admit_events: Called with the size of new events, and raises an error if a disk has no room for them. It is None
+            while a command is being applied.
+        leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
+        news: The changes since the node last checked, as a mapping from each topic (see `Query.topics`) to its changed
+            keys in any order. It is None if no query is waiting.
+        quiet: The point up to which the current query has waited without any relevant change. The query therefore
+            misses nothing if earlier changes have been dropped.
+        events: The events that earlier commands appended. For queries only.
+        contacts: Returns the address that this member uses for each member, and whether that member responds. For
+            queries only.
+        scan_items_max, scans_max: Limits for paginated queries, which may differ between nodes. See `Tuning`.
+        is_readable: False while a client is updating its copy of the maps, and after the client has stopped. It is
+            always True on members.
+        is_alive: Returns True if a session is alive. `Sessions` provides this and the next two functions.
+        owner_of: Returns a session's owner name, or an empty string if the session has ended.
+        withdraw: Ensures that an earlier request of the current session is rejected if it arrives later.
+        check_guard: Raises `LockLost` unless a holder of the lock has the given token. `Locks` provides this and the
+            next two functions.
+        pin: Takes valid guards, a gtid and its prepared branches. The guarded locks are not granted to other callers
+            until each branch has been unpinned.
         unpin: Takes the gtid and the name of a branch that has finished.
     """
 
@@ -111,7 +119,7 @@ class Context(Space):
 
     @property
     def date_ms(self) -> int:
-        """The date of the command, in ms since 1970. It may be corrected, also backwards: never measure with it."""
+        """The date of the command, in ms since 1970. It can be corrected backwards, so never use it to measure durations."""
         return self.now_ms + self.date_offset_ms
 
     def present_ms(self) -> int:
@@ -120,10 +128,10 @@ class Context(Space):
 
     def check_room(self, growth_bytes: int) -> None:
         """
-        Refuse to make the state too large. What does not make it larger is never refused.
+        Check that the state can grow by `growth_bytes`. A change that does not enlarge the state is always allowed.
 
         Raises:
-            QuotaExceeded: Of `state_size_bytes_max`.
+            QuotaExceeded: The state would exceed `state_size_bytes_max`.
         """
         wanted = self.size_bytes + self.pending_bytes + growth_bytes
         if growth_bytes > 0 and wanted > self.limits.state_size_bytes_max:
@@ -132,16 +140,17 @@ class Context(Space):
 
 class Kind:
     """
-    One kind of replicated state. The base class has none, and nothing to do.
+    The base class for one kind of replicated state, such as locks or maps.
 
-    Its commands, queries, and what it accepts in transactions are functions that are declared with the decorators of
-    `commands`. A function checks everything before it changes anything, and depends on nothing but the log.
+    A subclass declares its commands, queries, and transaction conditions and writes with the decorators in `commands`.
+    Each of these methods must perform all its checks before changing anything, and must depend only on the log.
 
-    Disk: names of classes, `FIELDS` and `TABLES` are in snapshots.
+    Disk: the class names, and the names in `FIELDS` and `TABLES`, are stored in snapshots.
 
     Attributes:
-        FIELDS: Names of attributes that a snapshot holds as they are: numbers, or small lists or dicts of them.
-        TABLES: Names of attributes that are tables or ledgers, which a snapshot holds record by record.
+        FIELDS: The names of attributes that are stored whole in a snapshot. These are numbers, or small lists or dicts
+            of numbers.
+        TABLES: The names of attributes that are tables or ledgers, which are stored in a snapshot record by record.
     """
 
     FIELDS: ClassVar[Sequence[str]] = ()
@@ -151,39 +160,39 @@ class Kind:
         self.context = context
 
     def end_sessions(self, sessions: list[int]) -> None:
-        """Let go of everything that these sessions hold. They are no longer alive."""
+        """Release everything held by the given sessions, which have just ended."""
 
     def growth(self, changes: Any) -> int:
         """
-        By how many bytes these changes of a transaction would make the state larger.
+        Return the number of bytes by which a transaction's changes would enlarge the state.
 
         Raises:
-            QuotaExceeded: A limit of this kind would be exceeded.
+            QuotaExceeded: The changes would exceed one of this kind's limits.
         """
         raise NotImplementedError
 
     def change(self, changes: Any) -> None:
-        """Make the changes that the writes of a transaction have noted. They were checked by `growth`."""
+        """Apply the changes collected from a transaction's writes. They have already been validated by `growth`."""
         raise NotImplementedError
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
-        """All tables, ledgers and histories, by name, in the order in which a snapshot holds them."""
+        """Return all of this kind's tables, ledgers and histories by name, in the order in which snapshots store them."""
         return {name: getattr(self, name) for name in self.TABLES}
 
     def load(self, table: Any, key: bytes, record: bytes) -> None:
-        """Take a record of a snapshot. `FIELDS` have been set before."""
+        """Load one record of `table` from a snapshot. The attributes in `FIELDS` have already been restored."""
         getattr(self, table).put(key, record)
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
-        """Give up iterations that were not continued since an elapsed time, or all. They are not replicated."""
+        """Close the local cursors that have been idle since the given elapsed time, or all cursors if it is None."""
 
     def counters(self) -> dict[str, int]:
-        """What there is, for statistics. The names are stable."""
+        """Return statistics about this kind of state, under stable names."""
         return {}
 
     def usage(self) -> dict[str, int]:
-        """The present use of each limit of this kind, by the limit's name in `quotas.REMEDIES`."""
+        """Return the current usage of each of this kind's limits, keyed by the limit's name in `quotas.REMEDIES`."""
         return {}
 
     def check_invariants(self) -> None:
-        """For tests: everything that is derived agrees with its source."""
+        """Verify that all derived data is consistent with its source. Used by tests."""

@@ -1,4 +1,5 @@
-"""Outcomes of transactions without pending participants, packed: 24 bytes each, in the order of gtids.
+"""
+Compact storage for the outcomes of transactions that have no pending participants: 24 bytes each, sorted by gtid.
 
 =======  ====  ==========================================================
 offset   size  field (big-endian)
@@ -8,8 +9,8 @@ offset   size  field (big-endian)
 22       2     1 + number of the condition that failed, times 8; plus the kind
 =======  ====  ==========================================================
 
-Records are in blocks of bytes that are never changed, only replaced: a view keeps the old ones. How records are spread over
-blocks depends on history, and is not in snapshots.
+Records are stored in immutable blocks of bytes, which are replaced rather than modified, so a view can keep the old
+blocks. The division of records into blocks depends on the order of past operations, and is not stored in snapshots.
 """
 
 from __future__ import annotations
@@ -26,29 +27,29 @@ __all__ = ["RECORD_BYTES", "Ledger", "LedgerView", "Line"]
 
 RECORD_BYTES = 24
 _GTID = 16
-_RECORDS_MAX = 512  # in a block. An insertion copies one
+_RECORDS_MAX = 512  # per block, because an insertion copies a whole block
 _BLOCK_BYTES_MAX = _RECORDS_MAX * RECORD_BYTES
-_CHUNK_BYTES = 1024 * RECORD_BYTES  # of views
+_CHUNK_BYTES = 1024 * RECORD_BYTES  # the size of the chunks that a view yields
 _RECORD = struct.Struct(">16sQ")
 _KINDS = 8
 
 
 class Line(NamedTuple):
-    """An outcome, without its gtid."""
+    """A transaction's outcome as stored in the ledger, without its gtid."""
 
     kind: int  # 0 to 7
     revision: int
-    failed: int  # -1: none
+    failed: int  # the index of the failed condition, or -1
 
 
 class Ledger:
-    """A sorted map from gtids to lines. An insertion takes microseconds, at the end less."""
+    """A compact sorted mapping from gtids to outcomes. Insertion takes microseconds, and is fastest at the end."""
 
     __slots__ = ("_blocks", "_count", "_firsts")
 
     def __init__(self) -> None:
         self._blocks: list[bytes] = []  # none is empty
-        self._firsts: list[bytes] = []  # the first gtid of each
+        self._firsts: list[bytes] = []  # the first gtid of each block
         self._count = 0
 
     def __len__(self) -> int:
@@ -67,7 +68,7 @@ class Ledger:
         return Line(low % _KINDS, word >> 16, low // _KINDS - 1)
 
     def insert(self, gtid: bytes, line: Line) -> None:
-        """Add a gtid that is not there."""
+        """Record the outcome of a transaction that is not yet in the ledger."""
         record = _RECORD.pack(gtid, line.revision << 16 | (line.failed + 1) * _KINDS | line.kind)
         self._count += 1
         self._insert(max(0, bisect_right(self._firsts, gtid) - 1), record)
@@ -84,7 +85,8 @@ class Ledger:
         invariant(block[offset : offset + _GTID] != gtid, "transaction %r is in the ledger already", gtid)
         block = block[:offset] + record + block[offset:]
         if len(block) > _BLOCK_BYTES_MAX:
-            # Move the last record to the next block if it has room. Records come nearly in order, so blocks stay full.
+            # Move the last record to the next block if it has room. Records arrive nearly in order, so blocks stay
+            # full.
             last, block = block[-RECORD_BYTES:], block[:-RECORD_BYTES]
             if number + 1 < len(blocks) and len(blocks[number + 1]) == _BLOCK_BYTES_MAX:
                 blocks.insert(number + 1, last)
@@ -95,11 +97,11 @@ class Ledger:
         firsts[number] = block[:_GTID]
 
     def first(self) -> bytes | None:
-        """The smallest gtid."""
+        """Return the smallest gtid, or None if the ledger is empty."""
         return self._firsts[0] if self._firsts else None
 
     def remove_first(self) -> None:
-        """Remove the smallest gtid."""
+        """Remove the record with the smallest gtid."""
         self._count -= 1
         block = self._blocks[0][RECORD_BYTES:]
         if block:
@@ -109,7 +111,7 @@ class Ledger:
             del self._blocks[0], self._firsts[0]
 
     def after(self, gtid: bytes | None, limit: int) -> list[bytes]:
-        """At most `limit` gtids that follow `gtid` in order; from the first one if it is None."""
+        """Return up to `limit` gtids greater than `gtid` in ascending order, or from the beginning if `gtid` is None."""
         found: list[bytes] = []
         number = 0 if gtid is None else max(0, bisect_right(self._firsts, gtid) - 1)
         for block in self._blocks[number : number + limit // 2 + 2]:
@@ -122,15 +124,15 @@ class Ledger:
         return found
 
     def view(self) -> LedgerView:
-        """The ledger as it is now."""
+        """Return a frozen view of the ledger's current content."""
         return LedgerView(list(self._blocks))
 
     def load(self, data: bytes) -> None:
         """
-        Add a chunk of a view.
+        Append a chunk of records produced by `LedgerView.chunks`.
 
         Raises:
-            ValueError: They are malformed, or do not follow those that are there.
+            ValueError: The records are malformed, or do not sort after the existing ones.
         """
         if len(data) % RECORD_BYTES:
             raise ValueError(f"{len(data)} bytes are no records of a ledger")
@@ -147,7 +149,7 @@ class Ledger:
         self._count += len(data) // RECORD_BYTES
 
     def check_invariants(self) -> list[bytes]:
-        """For tests: all gtids."""
+        """Verify the ledger's internal consistency, and return all of its gtids. Used by tests."""
         invariant(
             all(0 < len(block) <= _BLOCK_BYTES_MAX for block in self._blocks), "a block of a wrong size"
         )
@@ -160,7 +162,7 @@ class Ledger:
 
 
 class LedgerView:
-    """A ledger as it was. Made by `Ledger.view`."""
+    """A frozen view of a ledger, as returned by `Ledger.view`."""
 
     __slots__ = ("_blocks",)
 
@@ -168,7 +170,7 @@ class LedgerView:
         self._blocks = blocks
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield all records, in pieces that follow from the content alone."""
+        """Yield all records in fixed-size chunks, so that the output does not depend on how they are divided into blocks."""
         waiting = bytearray()
         for block in self._blocks:
             waiting += block
@@ -183,7 +185,7 @@ class LedgerView:
 
 
 def _offset_of(block: bytes, gtid: bytes) -> int:
-    """Where the gtid is, or belongs."""
+    """Return the byte offset in `block` at which the record for `gtid` is stored, or would be inserted."""
     low, high = 0, len(block) // RECORD_BYTES
     while low < high:
         middle = (low + high) // 2

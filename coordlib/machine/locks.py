@@ -1,21 +1,24 @@
-"""Locks of all kinds: the holders and the waiters of each, and the fencing token of every grant.
+"""
+The state of all kinds of lock: their holders, their waiters, and the fencing token of every grant.
 
-An *acquisition* is one `acquire` or `claim` command, known by its session and sequence. It holds its locks, waits for them,
-or is gone. Two acquisitions of one session exclude each other like any others. A lock that nobody wants does not exist.
+An *acquisition* is one `acquire` or `claim` command, identified by its session and sequence. It either holds its locks,
+is waiting for them, or no longer exists. Two acquisitions from the same session exclude each other like any others. A
+lock exists only while it has a holder or a waiter.
 
-One rule makes every kind of lock. An acquisition says how many holders it permits, itself included: 1 for a lock or a
-writer, n for a semaphore, `SHARED` for a reader. It is granted when it is the first waiter of each of its locks, and when
-it and all holders permit one more. All queues are in the order of the log, so waiters never block each other in a circle.
+A single rule implements every kind of lock. Each acquisition states how many holders it permits, including itself: 1
+for a lock or a writer, n for a semaphore, and `SHARED` for a reader. It is granted when it is the first waiter for each
+of its locks, and both it and all current holders permit one more holder. All queues are in log order, so waiters never
+block each other in a cycle.
 
-Invariants: a lock has no more holders than each of them permits. An acquisition holds all of
-its locks or none. Tokens rise strictly over all grants of all locks, also when a lock is deleted and created again, and over
-snapshots, because one replicated counter gives them all. Only a session that is alive is granted a lock (etcd #11456).
-A release names its acquisition, so that a late one never frees another (etcd #22082).
+Invariants: a lock never has more holders than any of them permits. An acquisition holds either all of its locks or
+none. Tokens strictly increase across all grants of all locks, even across snapshots or when a lock is deleted and
+recreated, because they come from a single replicated counter. Locks are granted only to live sessions (etcd #11456). A
+release names its acquisition, so a delayed release never frees a different one (etcd #22082).
 
-A prepared branch of a transaction *pins* the acquisitions that guard it. A pinned acquisition that ends, by a release or
-with its session, goes on blocking others until the branch has finished. Otherwise the next holder would read old rows.
+A prepared transaction branch *pins* the acquisitions that guard it. If a pinned acquisition is released or its session
+ends, it continues to block others until the branch has finished. Otherwise the next holder would read stale rows.
 
-The time limits of acquisitions are not replicated: the caller withdraws an acquisition that takes too long.
+Acquisition timeouts are not replicated. Instead, the caller withdraws an acquisition that takes too long.
 """
 
 from bisect import bisect_left, insort
@@ -53,13 +56,13 @@ __all__ = [
     "Terms",
 ]
 
-GRANTS_BITS = 48  # at a million grants a second: 8.9 years
+GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 
-# Disk: the next four decide the outcome of commands.
+# Disk: the next four constants affect the outcome of commands.
 SHARED: Final = (1 << 32) - 1
 NAMES_MAX: Final = 256
 DELAY_MS_MAX: Final = 3_600_000
-_DELAYS_ENDED_MAX: Final = 256  # by one command
+_DELAYS_ENDED_MAX: Final = 256  # per command
 _UNTIL_UNPINNED: Final = UINT_MAX
 
 _CONTENDERS_SHOWN = 100
@@ -67,7 +70,7 @@ _LOCKS_SHOWN = 1000
 
 
 class AcquisitionState:
-    """What an acquisition can be, as text in replies."""
+    """The states of an acquisition, as the strings that appear in replies."""
 
     HELD = "held"
     QUEUED = "queued"
@@ -76,11 +79,12 @@ class AcquisitionState:
 
 class Terms(NamedTuple):
     """
-    What an acquisition asks for. The defaults are those of a plain lock.
+    The options with which a lock is requested. The defaults describe a plain exclusive lock.
 
     Attributes:
-        permits: How many holders it permits, itself included.
-        delay_ms: If its session expires, it goes on blocking others for this time. Source: Chubby §2.4 (lock-delay).
+        permits: The maximum number of holders that the acquisition permits, including itself.
+        delay_ms: How long the acquisition continues to block others after its session expires. Source: Chubby §2.4
+            (lock-delay).
     """
 
     permits: int = 1
@@ -91,7 +95,7 @@ _PLAIN: Final = Terms()
 
 
 class AcquisitionRecord:
-    """One object, shared by all of its locks. Changed only by `Locks`."""
+    """The state of one acquisition, shared by all the locks that it covers. Only `Locks` may modify it."""
 
     __slots__ = (
         "is_broken",
@@ -110,15 +114,15 @@ class AcquisitionRecord:
         self.sequence = sequence
         self.names = tuple(names)  # sorted. The garbage collector does not track a tuple of bytes
         self.terms = terms
-        self.token = 0  # 0 while it waits
+        self.token = 0  # 0 while waiting
         self.since_ms = 0
         self.is_broken = False  # its process has been asked to stop relying on the lock and to release it
-        self.until_ms = 0  # it has ended, and blocks others until then: see `state`. 0: it has not ended
+        self.until_ms = 0  # if ended, the time until which it still blocks others (see `state`); otherwise 0
         self.pins = 0  # derived: the number of branches that pin it
 
     @property
     def state(self) -> str:
-        """The state that listings show."""
+        """The state shown in listings: "waiting", "holding", "broken", "delayed" or "finishing"."""
         if not self.token:
             return "waiting"
         if self.until_ms:
@@ -126,33 +130,34 @@ class AcquisitionRecord:
         return "broken" if self.is_broken else "holding"
 
 
-# Stays empty. Most locks never have a waiter, and each object makes a garbage collection longer.
+# A shared queue that always stays empty. Most locks never have a waiter, and every extra object slows garbage
+# collection.
 _NO_WAITERS: Final[OrderedDict[AcquisitionRecord, None]] = OrderedDict()
 
 
 class LockState:
-    """A lock that has a holder or a waiter. Changed only by `Locks`."""
+    """The holders and waiters of one lock. Only `Locks` may modify it."""
 
     __slots__ = ("holders", "permits", "waiters")
 
     def __init__(self) -> None:
-        # No plain dicts: finding their first item takes longer with every item that was removed before it.
+        # Plain dicts are unsuitable, because finding their first item gets slower with every item removed before it.
         self.holders: OrderedDict[int, AcquisitionRecord] = OrderedDict()  # by token, oldest first
-        self.waiters = _NO_WAITERS  # first come first
+        self.waiters = _NO_WAITERS  # in order of arrival
         self.permits: dict[int, int] = {}  # derived: permits -> number of holders with them
 
     @property
     def holder(self) -> AcquisitionRecord | None:
-        """The oldest one."""
+        """The acquisition that has held the lock for longest, or None if there is no holder."""
         return next(iter(self.holders.values()), None)
 
     @property
     def waiter(self) -> AcquisitionRecord | None:
-        """The first one."""
+        """The acquisition at the front of the queue, or None if there is no waiter."""
         return next(iter(self.waiters), None)
 
     def has_room(self, permits: int) -> bool:
-        """Return True if a newcomer with these permits, and every holder, permit one more holder."""
+        """Return True if one more holder is allowed, both by `permits` and by the permits of every current holder."""
         return len(self.holders) < min([permits, *self.permits])
 
     def add(self, acquisition: AcquisitionRecord) -> None:
@@ -178,7 +183,8 @@ class LockState:
 class _LockTable(Table[LockState]):
     __slots__ = ()
 
-    KEYS_MAX = 128  # a split copies the list of all leaves: with smaller ones, that shows at 200,000 locks
+    # A split copies the list of leaves, so smaller leaves are noticeably slow at 200,000 locks.
+    KEYS_MAX = 128
 
 
 def _freeze(lock: LockState) -> bytes:
@@ -199,7 +205,7 @@ def _freeze(lock: LockState) -> bytes:
 
 
 class Locks(Kind):
-    """All locks that are held or waited for."""
+    """The replicated state of all locks that have a holder or a waiter."""
 
     FIELDS = ("epoch", "grants", "seized")
     TABLES = ("table", "pins")
@@ -212,8 +218,8 @@ class Locks(Kind):
         self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
         self.seized: list[list[int]] = []  # session, sequence, token: taken by force, and not released yet
-        self.acquisitions = 0  # each counts once for each of its locks
-        self.grants = 0  # tokens so far
+        self.acquisitions = 0  # each acquisition counts once per lock
+        self.grants = 0  # the number of tokens issued so far
         self.epoch = 0  # number of the last restore from a backup
         context.check_guard, context.pin, context.unpin = self.check_guard, self.pin, self.unpin
 
@@ -222,9 +228,10 @@ class Locks(Kind):
     @command(16, KeyRole.CLIENT)
     def acquire(self, lock: Name, wait: bool = True) -> Reply:
         """
-        Take a lock, or wait for it. The acquisition is known by the session and sequence of this command.
+        Acquire an exclusive lock, or join its queue if `wait` is true.
 
-        Reply: is granted, token, place in the queue.
+        The acquisition is identified by this command's session and sequence. Reply with whether it was granted, its
+        fencing token, and its place in the queue.
         """
         return self._enter([lock], wait, _PLAIN)
 
@@ -234,7 +241,7 @@ class Locks(Kind):
 
     @command(19, KeyRole.CLIENT)
     def claim(self, locks: Sequence[Name], wait: bool = True, permits: Uint = 1, delay_ms: Uint = 0) -> Reply:
-        """`acquire` for all of these locks or none, with `Terms`."""
+        """Acquire several locks atomically with the given `Terms`. The reply is the same as for `acquire`."""
         terms = Terms(permits, delay_ms)
         _check_terms(locks, terms)
         return self._enter(sorted(locks), wait, terms)
@@ -245,7 +252,7 @@ class Locks(Kind):
         self._admit(locks, wait, Terms(*terms))
 
     def _admit(self, names: list[bytes], wait: bool, terms: Terms) -> bool:
-        """Refuse the acquisition if a limit would be exceeded. Returns whether it would be granted at once."""
+        """Check an acquisition against the limits, and return True if it could be granted immediately."""
         limits, session = self.context.limits, self.context.session
         is_free, waiting = True, 0
         for name in names:
@@ -291,12 +298,12 @@ class Locks(Kind):
     @command(17, KeyRole.CLIENT)
     def release(self, lock: Name, acquisition: Uint) -> Reply:
         """
-        End an acquisition of this session, whether it holds the lock or waits. Never an error, never another acquisition.
+        Release or cancel one of this session's acquisitions, and reply with the `AcquisitionState` that it had.
 
-        Reply: what it was, an `AcquisitionState`.
+        This never fails, and never affects any other acquisition.
 
         Args:
-            acquisition: Its sequence.
+            acquisition: The sequence of the command that created the acquisition.
         """
         return (self._release(lock, acquisition),)
 
@@ -318,9 +325,10 @@ class Locks(Kind):
     @command(22, KeyRole.CLIENT)
     def seize(self, lock: Name) -> Reply:
         """
-        Take a lock from its holders at once, although they may still rely on it. Reply: was it held, oldest token.
+        Take a lock away from its holders immediately, even though they may still be relying on it. Pins are ignored.
 
-        The holders are remembered until they confirm, so that every later leader can tell them. Pins are ignored.
+        The former holders are remembered until they confirm, so that any later leader can notify them. Reply with
+        whether the lock was held, and the oldest holder's token.
         """
         holders = self._holders(lock)
         self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
@@ -333,9 +341,10 @@ class Locks(Kind):
     @command(20, KeyRole.CLIENT)
     def revoke(self, lock: Name) -> Reply:
         """
-        Demand a lock back from all its holders, and end its delays. Reply: the token of the newest holder, or 0.
+        Ask all holders to give up a lock, and cancel its lock delays. Reply with the newest holder's token, or 0.
 
-        Invariant: a living holder keeps the lock until it releases it. Only the holder knows when it no longer relies on it.
+        Invariant: a live holder keeps the lock until it releases it, because only the holder can tell when it has
+        stopped relying on the lock.
         """
         holders = self._holders(lock)
         for holder in holders:
@@ -345,20 +354,20 @@ class Locks(Kind):
 
     @command(21, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
-        """End delays whose time is over."""
+        """Remove the acquisitions whose lock delay has elapsed."""
         due = [each for each in self._delayed[:_DELAYS_ENDED_MAX] if each[0] <= self.context.now_ms]
         self._evict([self._by_session[session][sequence] for _, session, sequence in due])
         return ()
 
     def due_ms(self) -> int | None:
-        """The elapsed time from which `tidy` has something to do."""
+        """Return the elapsed time at which `tidy` next needs to run, or None if no lock delay is pending."""
         return self._delayed[0][0] if self._delayed else None
 
     def end_sessions(self, sessions: list[int]) -> None:
         ended: list[AcquisitionRecord] = []
         self.seized = [each for each in self.seized if each[0] not in sessions]
         for session in sessions:
-            has_expired = session != self.context.session  # otherwise its own command ends it
+            has_expired = session != self.context.session  # otherwise the session is closing itself
             for sequence, each in sorted(self._by_session.get(session, {}).items()):
                 if has_expired and each.token and each.terms.delay_ms and not each.until_ms:
                     self._touch(each)
@@ -372,10 +381,10 @@ class Locks(Kind):
 
     def check_guard(self, lock: bytes, token: int) -> AcquisitionRecord:
         """
-        Refuse a command whose guard does not hold. Returns the holder.
+        Return the acquisition that holds `lock` with the fencing token `token`.
 
         Raises:
-            StaleGrant: The lock has another holder, or none.
+            StaleGrant: No current holder of the lock has that token.
         """
         held = self.table.get(lock)
         holder = None if held is None else held.holders.get(token) or held.holder
@@ -392,7 +401,7 @@ class Locks(Kind):
     def pin(
         self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]
     ) -> None:
-        """Let these branches pin the holders of guards that were checked."""
+        """Pin the holders of the given guards, which must be valid, until each of `branches` has finished."""
         holders = [self.check_guard(lock, token) for lock, token in guards]
         pinned = [[each.session, each.sequence] for each in holders]
         for resource, node, branch in branches:
@@ -403,7 +412,7 @@ class Locks(Kind):
             holder.pins += len(branches)
 
     def unpin(self, gtid: bytes, branch: bytes) -> None:
-        """A branch has finished. Pass on the locks that waited only for it."""
+        """Remove a finished branch's pins, and grant any locks that were blocked only by that branch."""
         record = self.pins.delete(gtid + branch)
         for each in [] if record is None else self._pinned_by(record):
             each.pins -= 1
@@ -411,18 +420,18 @@ class Locks(Kind):
                 self._pass_on(each.names)
 
     def _pinned_by(self, record: bytes) -> list[AcquisitionRecord]:
-        """The acquisitions in a record of `pins`, without those that were seized."""
+        """Return the acquisitions listed in a record of the `pins` table, omitting any that have been seized."""
         found = [self._by_session.get(session, {}).get(sequence) for session, sequence in decode(record)[-1]]
         return [each for each in found if each is not None]
 
     @condition(4)
     def is_free(self, lock: Name) -> bool:
-        """Nobody holds the lock, and nobody waits for it."""
+        """Return True if the lock has neither holders nor waiters."""
         return lock not in self.table
 
     @write(2)
     def give_back(self, changes: dict[tuple[bytes, int], None], lock: Name, acquisition: Uint) -> None:
-        """Release an acquisition of this session, in the same step as the other writes of a decision."""
+        """Release one of this session's acquisitions atomically with the other writes of a transaction."""
         changes[lock, acquisition] = None
 
     def growth(self, changes: dict[tuple[bytes, int], None]) -> int:
@@ -436,7 +445,7 @@ class Locks(Kind):
 
     @query(18, KeyRole.READ_ONLY)
     def acquisition(self, lock: Name, session: Uint, sequence: Uint) -> Reply:
-        """What an acquisition is. A caller can wait until it is no longer queued. Reply: state, token, place in the queue."""
+        """Reply with an acquisition's state, token and place in the queue. A caller can wait until it leaves the queue."""
         found = self._find(lock, session, sequence)
         if found is None or found.until_ms:
             return AcquisitionState.NONE, 0, 0
@@ -452,8 +461,10 @@ class Locks(Kind):
     @query(16, KeyRole.READ_ONLY)
     def info(self, lock: Name) -> Reply:
         """
-        Reply: [session, owner, token, since ms, state] of the oldest holder or None, [[session, owner], ...] of the first
-        waiters, number of waiters.
+        Describe a lock's oldest holder and its waiters.
+
+        Reply with [session, owner, token, since ms, state] for the holder (or None), [session, owner] for each of the
+        first waiters, and the total number of waiters.
         """
         held = self.table.get(lock) or LockState()
         shown = [self._row(waiter)[:2] for waiter in islice(held.waiters, _CONTENDERS_SHOWN)]
@@ -461,7 +472,11 @@ class Locks(Kind):
 
     @query(17, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[lock, session, owner, token, since ms, state, waiters], ...] sorted by name, are there more."""
+        """
+        List the held locks in order of name, starting after `after`.
+
+        Reply with [lock, session, owner, token, since ms, state, waiters] rows, and whether more follow.
+        """
         limit = max(1, min(limit, _LOCKS_SHOWN))
         rows: list[tuple[Any, ...]] = []
         for name, held in self.table.items(b"" if after is None else after + b"\0"):
@@ -473,7 +488,7 @@ class Locks(Kind):
 
     @query(19, KeyRole.READ_ONLY)
     def contenders(self, lock: Name) -> Reply:
-        """Reply: [[owner, state, token, ms held], ...] of the first holders, and then of the first waiters."""
+        """Reply with an [owner, state, token, ms held] row for each of a lock's first holders, and then its first waiters."""
         context, held = self.context, self.table.get(lock) or LockState()
         now_ms = context.present_ms()
         rows = [
@@ -489,8 +504,10 @@ class Locks(Kind):
     @query(20, KeyRole.READ_ONLY)
     def obstacle(self, locks: Sequence[Name], permits: Uint) -> Reply:
         """
-        Reply: None if an acquisition with these permits would be granted now. Otherwise [lock, session, owner, state, token] of
-        the oldest holder of a full lock, or of the first waiter for a lock that has room.
+        Find what would prevent an acquisition of `locks` with these permits from being granted now.
+
+        Reply with None if nothing would. Otherwise, reply with [lock, session, owner, state, token] for the oldest
+        holder of a full lock, or for the first waiter of a lock that has room.
         """
         for name in locks:
             lock = self.table.get(name) or LockState()
@@ -502,12 +519,12 @@ class Locks(Kind):
 
     @query(22, KeyRole.READ_ONLY)
     def pinning(self, resources: Sequence[Text]) -> Reply:
-        """Reply: [[gtid, resource, node, branch], ...] of the oldest branches in these resources that pin a lock."""
+        """Reply with a [gtid, resource, node, branch] row for each of the oldest branches in `resources` that pin a lock."""
         rows = (decode(record)[:-1] for _, record in self.pins.items())
         return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
-        """Return the breaks that a session has not confirmed by a release. The leader repeats their notices."""
+        """Return the broken grants that `session` has not yet released, so that the leader can notify it again."""
         mine = self._by_session.get(session, {}).values()
         held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
         return held + [LockBroken(*row) for row in self.seized if row[0] == session]
@@ -533,7 +550,7 @@ class Locks(Kind):
                 each.is_broken, each.until_ms = is_broken, until_ms
                 if 0 < until_ms < _UNTIL_UNPINNED:
                     insort(self._delayed, (until_ms, session, sequence))
-            each.names += (key,)  # records come in the order of their keys
+            each.names += (key,)  # records are loaded in key order
             lock.add(each)
             self.acquisitions += 1
         self.table.put(key, lock)
@@ -547,7 +564,7 @@ class Locks(Kind):
     def check_invariants(self) -> None:
         seen: dict[AcquisitionRecord, list[bytes]] = {}
         for name, lock in self.table.items():
-            invariant(bool(lock.holders or lock.waiters), "nobody wants lock %r", name)
+            invariant(bool(lock.holders or lock.waiters), "lock %r has no holder or waiter", name)
             invariant(sum(lock.permits.values()) == len(lock.holders), "permits of lock %r", name)
             invariant(lock.waiter is None or not self._is_due(lock.waiter), "lock %r was not passed on", name)
             for each in (*lock.holders.values(), *lock.waiters):
@@ -575,7 +592,7 @@ class Locks(Kind):
 
     def _lock(self, name: bytes) -> LockState:
         lock = self.table.get(name)
-        assert lock is not None  # the caller knows an acquisition of it
+        assert lock is not None  # the caller has an acquisition of this lock
         return lock
 
     def _holders(self, name: bytes) -> list[AcquisitionRecord]:
@@ -611,7 +628,10 @@ class Locks(Kind):
         self.context.effects.append(LockBroken(holder.session, holder.sequence, holder.token))
 
     def _end(self, acquisition: AcquisitionRecord) -> bool:
-        """End an acquisition. Returns whether it is gone, as it is unless it is pinned. Then `_pass_on` must follow."""
+        """
+        Remove an acquisition unless it is pinned. Return True if it was removed, in which case the caller must call
+        `_pass_on`.
+        """
         session, sequence = acquisition.session, acquisition.sequence
         self._touch(acquisition)
         if 0 < acquisition.until_ms < _UNTIL_UNPINNED:
@@ -629,14 +649,14 @@ class Locks(Kind):
         return True
 
     def _evict(self, acquisitions: list[AcquisitionRecord]) -> None:
-        """End acquisitions that were not released. All of them leave before a lock is granted."""
+        """Remove acquisitions that were not released by their owners, and only then grant their locks to the next waiters."""
         for each in acquisitions:
             self._end(each)
             self.context.effects.append(LockWithdrawn(each.session, each.sequence))
         self._pass_on(sorted({name for each in acquisitions for name in each.names}))
 
     def _pass_on(self, names: Iterable[bytes]) -> None:
-        """Grant these locks to the waiters whose turn has come. A lock that nobody wants ceases to exist."""
+        """Grant the named locks to any waiters that are now eligible, and delete locks that have no holders or waiters."""
         context, todo = self.context, deque(names)
         while todo:
             name = todo.popleft()
@@ -646,7 +666,7 @@ class Locks(Kind):
                 if lock is not None and not lock.holders:
                     self.table.delete(name)
             elif not context.is_alive(waiter.session):
-                # Waiters leave with their session. This is the second line of defence (etcd #11456).
+                # Waiters are removed when their session ends, so this is only a second line of defence (etcd #11456).
                 self._evict([waiter])
             elif self._is_due(waiter):
                 self._touch(waiter)

@@ -1,12 +1,15 @@
-"""The replicated state machine: log entries in, replies and effects out, the same on every member.
+"""
+The replicated state machine, which turns log entries into replies and effects identically on every member.
 
-`KINDS` lists the kinds of state. `Machine` passes each command to the kind that declares it. It has no clock, no randomness
-and does no I/O: time is the log's. What it does with an entry depends on nothing but the entries before it.
+`KINDS` lists the kinds of state, and `Machine` dispatches each command to the kind that declares it. The machine has no
+clock, uses no randomness and performs no I/O. Time comes from the log, so the result of an entry depends only on the
+entries before it.
 
-A command is checked completely before it is appended (`check`), and again before it changes anything (`apply`). What is wrong
-with it is its reply, the same everywhere, never an exception: an entry that raises would stop every member at every restart.
+A command is fully validated before it is appended (`check`), and again before it changes anything (`apply`). An invalid
+command produces an error reply, which is the same on every member. It never raises an exception, because an entry that
+did so would stop every member on every restart.
 
-Disk: replies are kept for retries, so the texts of errors are state too.
+Disk: replies are kept for retries, so error messages are part of the state too.
 """
 
 from __future__ import annotations
@@ -83,7 +86,7 @@ KINDS: Final[tuple[type[Kind], ...]] = (
     Counters,
     Streams,
 )
-"""The order is that of snapshots, and in which a session's end reaches them."""
+"""All kinds of state, in the order in which they appear in snapshots and are notified that a session has ended."""
 
 CURSOR_IDLE_MS_MAX: Final = 30_000
 _DECODED_MAX: Final = 4096
@@ -98,21 +101,23 @@ def _new_state(limits: Limits, reclaimer: Reclaimer) -> Context:
 
 class Machine:
     """
-    See the module's docstring. Not thread-safe.
+    A deterministic state machine that applies log entries, answers queries, and produces and restores snapshots.
 
-    A restore replaces `sessions`, `limits` and every kind: read them from the machine each time.
+    This class is not thread-safe. Restoring a snapshot replaces `sessions`, `limits` and every kind, so do not keep
+    references to them.
 
     Args:
-        limits: Of a new cluster. A restored snapshot brings its own.
-        initial_members: (node, endpoint, disk id or empty) of a new cluster, the same on every member.
+        limits: The limits for a new cluster. A restored snapshot supplies its own.
+        initial_members: The (node, endpoint, disk id) of each member of a new cluster, identical on every member. The
+            disk id may be empty.
         scan_items_max, scans_max, contacts: See `Context`.
-        events: Gets the events of `EventsAppended`, and gives them to queries.
+        events: The storage from which queries read the events reported by `EventsAppended`.
 
     Attributes:
-        applied_index: The last entry that was applied.
-        applied_commands: Numbers of the commands that this process has executed. Not replicated.
-        refused_queries: Kind -> why this member answers no query of it. Not replicated.
-        admit_events: See `Context`. Not replicated, so only `check` uses it.
+        applied_index: The index of the last applied entry.
+        applied_commands: The numbers of the commands that this process has executed. Not replicated.
+        refused_queries: The kinds whose queries this member rejects, each with the reason. Not replicated.
+        admit_events: See `Context`. It is not replicated, so only `check` uses it.
         lookup: See `Sessions.lookup`.
     """
 
@@ -131,7 +136,7 @@ class Machine:
         self.refused_queries: dict[type[Kind], str] = {}
         self.admit_events: Callable[[int], None] | None = None
         self._reclaimer = Reclaimer()
-        # The latest commands that were checked here: a leader decodes a command once, and a repeated one not again.
+        # A cache of recently checked commands, so that a leader decodes each distinct command only once.
         self._decoded: dict[bytes, tuple[Command[...], list[Any], Guard]] = {}
         self._duplicates = 0
         self._errors = 0
@@ -154,7 +159,7 @@ class Machine:
         self.lookup = self.sessions.lookup
 
     def kind(self, kind: type[K]) -> K:
-        """The present state of a kind."""
+        """Return the current instance of the given `Kind` subclass."""
         found = self._context.kinds[kind]
         assert isinstance(found, kind)
         return found
@@ -165,7 +170,7 @@ class Machine:
 
     @property
     def elapsed_ms(self) -> int:
-        """The elapsed time of the last command. See `Context` for it and the next two."""
+        """The elapsed time of the last applied command, in ms. See `Context.now_ms`."""
         return self._context.now_ms
 
     @property
@@ -188,20 +193,22 @@ class Machine:
         pending_bytes: int = 0,
     ) -> None:
         """
-        Refuse a request that must not be appended. Changes nothing.
+        Validate a request before it is appended to the log, without changing the state.
 
-        It is no promise: commands that were appended before are applied first, and may change the outcome.
+        Passing the check does not guarantee success, because commands that are already in the log are applied first and
+        may change the outcome.
 
         Args:
-            pending: Commands of this session that are in the log and not applied yet.
-            pending_bytes: Size of all commands that are in the log and not applied yet.
+            pending: The number of this session's commands that are in the log but not yet applied.
+            pending_bytes: The total size of all commands that are in the log but not yet applied.
 
         Raises:
-            RemoteProtocolError: Not a command, of a newer version, or in the wrong place.
-            UsageError: An argument is out of its range, or the command is the cluster's own.
-            QuotaExceeded: A limit would be exceeded; it is named.
+            RemoteProtocolError: The command is malformed, comes from a newer version, or is wrongly sent with or
+                without a session.
+            UsageError: An argument is out of range, or the command is internal to the cluster.
+            QuotaExceeded: A limit, which the error names, would be exceeded.
             Overloaded: The session has too many unanswered requests.
-            SessionExpired, StaleRequest: It would not be executed.
+            SessionExpired, StaleRequest: The request would not be executed.
         """
         decoded = self._decoded.get(command)
         if decoded is None:
@@ -227,7 +234,7 @@ class Machine:
             declared.check(context.kinds[declared.kind], *args)
 
     def is_out_of_range(self, command: bytes) -> bool:
-        """Whether its arguments alone make every member refuse this command, in whatever state."""
+        """Return True if every member would reject `command` because of its arguments alone, whatever the state."""
         try:
             decode_command(command, self.limits)
         except CoordError as error:
@@ -238,11 +245,11 @@ class Machine:
 
     def apply(self, index: int, data: bytes) -> Applied:
         """
-        Apply the command at `index`, which must be greater than any before.
+        Apply the log entry at `index`, which must be greater than any index applied before.
 
         Raises:
-            UnknownCommand: It is of a newer version. Nothing was changed: stop the node.
-            InvariantViolation: A bug. The state is not to be trusted: stop the node.
+            UnknownCommand: The command comes from a newer version. Nothing was changed, and the node must stop.
+            InvariantViolation: A bug was detected. The state can no longer be trusted, and the node must stop.
         """
         entry_ms, session, sequence, acknowledged, command = unpack_entry(data)
         if index <= self.applied_index:
@@ -289,14 +296,14 @@ class Machine:
             self._errors += 1
             reply = encode_error(error)
         except Exception as error:
-            # Justification: whatever it is, part of the command may have been carried out.
+            # Justification: whatever the exception is, the command may have been partly applied.
             raise InvariantViolation(f"entry {index} could not be applied: {error!r}", index=index) from error
         if session:
             self.sessions.finish(session, sequence, reply)
         return Applied(session, sequence, reply, tuple(context.effects))
 
     def skip(self, index: int) -> None:
-        """Pass over an entry that is no command (a leader's no-op, a configuration)."""
+        """Advance past a log entry that is not a command, such as a leader's no-op or a configuration change."""
         invariant(index > self.applied_index, "entry %d applied after %d", index, self.applied_index)
         self.applied_index = self._context.index = index
 
@@ -306,11 +313,13 @@ class Machine:
         self, query: bytes, leader_clock: Callable[[], int] | None = None, quiet: MachineProgress = BEGINNING
     ) -> bytes:
         """
-        The reply to a query; errors are replies, too. Empty: this member cannot tell now. Changes nothing that is replicated.
+        Run a query and return its encoded reply, which may report an error. The replicated state is not changed.
+
+        An empty result means that this member cannot answer the query yet.
 
         Args:
-            leader_clock: What the leader would log as the time now. See `Context`.
-            quiet: Of a query that has waited. See `Context`.
+            leader_clock: Returns the elapsed time that the leader would log now. See `Context`.
+            quiet: The point up to which the query has waited without any relevant change. See `Context`.
         """
         self._context.leader_clock, self._context.quiet = leader_clock, quiet
         try:
@@ -320,7 +329,7 @@ class Machine:
         return self._answer(declared, args)
 
     def wait_condition(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
-        """The reply to a query that a caller waits for. None: the caller has to wait longer."""
+        """Return the reply to a waiting query, or None if the caller must keep waiting."""
         context = self._context
         context.leader_clock, context.quiet = None, quiet
         try:
@@ -349,7 +358,7 @@ class Machine:
         return MachineProgress(self.applied_index, self.kind(Streams).newest)
 
     def topics(self, query: bytes) -> Topics:
-        """Which `news` may end the wait for a query. `wait_condition` has returned None for it."""
+        """Return the topics whose changes can wake a query for which `wait_condition` has returned None."""
         declared, args = decode_query(query, self.limits)
         if declared.topics is None:
             return {None: None}
@@ -357,7 +366,7 @@ class Machine:
 
     @property
     def news(self) -> dict[object, list[bytes]] | None:
-        """See `Context.news`. Whoever reads it sets it anew."""
+        """The changes recorded for waiting queries (see `Context.news`). The reader is responsible for resetting it."""
         return self._context.news
 
     @news.setter
@@ -365,12 +374,12 @@ class Machine:
         self._context.news = news
 
     def members(self) -> list[tuple[str, str, bytes]]:
-        """(node, endpoint, disk id) of every member, sorted by node."""
+        """Return (node, endpoint, disk id) for every member, sorted by node."""
         return self.kind(MemberRegistry).all()
 
     @property
     def counters(self) -> dict[str, int]:
-        """What this machine holds and has done, by stable names. Not replicated as a whole."""
+        """Statistics about this machine's content and activity, under stable names. Some are local to this member."""
         found = {
             "applied_index": self.applied_index,
             "state_bytes": self._context.size_bytes,
@@ -384,7 +393,7 @@ class Machine:
         return found
 
     def quotas(self) -> Quotas:
-        """How much of each shared limit is used."""
+        """Return the current usage and the maximum of each cluster-wide limit."""
         usage = {"state_size_bytes_max": self._context.size_bytes}
         for kind in self._context.kinds.values():
             usage.update(kind.usage())
@@ -394,15 +403,15 @@ class Machine:
 
     def free_slice(self, leaves: int = 32) -> bool:
         """
-        Free a little garbage, and cursors that are idle or hold too much. True if there is more. To be called between rounds.
+        Free some garbage and close idle or oversized cursors. Return True if more garbage remains.
 
-        Of a large table that was cleared, 32 leaves take a millisecond or two.
+        Call this between rounds. Freeing 32 leaves of a cleared table takes a millisecond or two.
         """
         self.close_cursors(self.elapsed_ms - CURSOR_IDLE_MS_MAX)
         return self._reclaimer.free(leaves)
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
-        """Give up iterations that were not continued since an elapsed time, or all: after a loss of leadership, for example."""
+        """Close the cursors that have been idle since the given elapsed time, or all of them, as after losing leadership."""
         for kind in self._context.kinds.values():
             kind.close_cursors(unused_since_ms)
 
@@ -410,9 +419,9 @@ class Machine:
 
     def begin_snapshot(self) -> SnapshotSource:
         """
-        A snapshot of the state as it is now. Commands may be applied while it is read.
+        Start a snapshot of the current state. Commands may still be applied while the snapshot is being read.
 
-        This is quick, however many keys there are. Several snapshots may be open. Close each of them.
+        This is fast regardless of the number of keys. Several snapshots may be open at once, and each must be closed.
         """
         header = pack_block(
             Block.HEADER, self.applied_index, self.elapsed_ms, self.date_offset_ms, list(self.limits)
@@ -433,7 +442,7 @@ class Machine:
         return SnapshotSource(pack_all(header, kinds), close)
 
     def begin_restore(self) -> SnapshotSink:
-        """Begin to build a new state from a snapshot. The present one stays in use until `finish` replaces it."""
+        """Start building a new state from a snapshot. The current state stays in use until the sink's `finish` is called."""
         restore = _Restore(self._reclaimer)
 
         def finish() -> None:
@@ -445,16 +454,14 @@ class Machine:
             for kind in before.kinds.values():
                 for table in kind.tables().values():
                     if isinstance(table, Table):
-                        table.clear()  # so that the reclaimer frees it, a little at a time
+                        table.clear()  # so that the reclaimer frees it incrementally
             self.applied_index = restore.context.index
 
         return SnapshotSink(restore.load, finish, restore.events)
 
     def digest(self) -> bytes:
-        """
-        A hash over the whole canonical state: equal on two machines if and only if they agree. Takes long.
-        """
-        import hashlib  # loaded by tests and the simulator alone
+        """Return a hash of the entire state, which is equal on two machines exactly when their states are. This is slow."""
+        import hashlib  # only tests and the simulator need it
 
         source = self.begin_snapshot()
         digest = hashlib.sha256()
@@ -468,7 +475,7 @@ class Machine:
             source.close()
 
     def check_invariants(self) -> None:
-        """For tests and the simulator: everything that is derived agrees with its source. Takes long."""
+        """Verify that all derived data is consistent with its source. This is slow, and is meant for tests and simulation."""
         size = 0
         for kind in self._context.kinds.values():
             kind.check_invariants()
@@ -485,7 +492,7 @@ def _unknown(name: str) -> UnknownSnapshot:
 
 
 class _Restore:
-    """A new state that is being read from a snapshot."""
+    """A new state that is being built from the blocks of a snapshot."""
 
     def __init__(self, reclaimer: Reclaimer) -> None:
         self._reclaimer = reclaimer
@@ -493,12 +500,12 @@ class _Restore:
         self.context = Context(Limits(), reclaimer)
 
     def events(self) -> tuple[int, int]:
-        """See `SnapshotSink`."""
+        """Return the positions of the oldest event and of the next event in the state that has been loaded so far."""
         streams = self.context.kinds.get(Streams)
         return (streams.first, streams.next) if isinstance(streams, Streams) else (1, 1)
 
     def load(self, block: Block, fields: list[Any]) -> None:
-        """Take a block."""
+        """Load one decoded snapshot block into the new state."""
         context = self.context
         if (block is Block.HEADER) != (not context.kinds):
             raise RemoteProtocolError("a snapshot begins with its header, and has only one")

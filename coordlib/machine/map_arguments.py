@@ -1,4 +1,4 @@
-"""The types of the arguments that the commands and queries of maps accept. See `commands.check_of`."""
+"""The argument types accepted by map commands and queries. See `commands.check_of`."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, TypeAlias
@@ -15,7 +15,7 @@ HISTORY_SIZES: Final = range(4 << 20, (1 << 30) + 1)  # in bytes
 def _check_bound(value: Any, limits: Limits) -> None:
     if type(value) is not bytes:
         raise malformed("not bytes")
-    # One byte more than a key: `key + b"\0"` is the next one after `key`.
+    # A bound may be one byte longer than a key, because `key + b"\0"` is the successor of `key`.
     if len(value) > limits.key_size_bytes_max + 1:
         raise too_large(
             "a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1

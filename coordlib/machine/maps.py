@@ -1,9 +1,11 @@
-"""Maps from bytes to bytes. The revision of a change is the log index of its command.
+"""
+Replicated maps from bytes to bytes. The revision of a change is the log index of its command.
 
-Every method of a Python mapping is one command here, and so atomic. The last result of each command is the revision at which
-its effect can be read. A map exists while it has a key; its history stays longer.
+Each method of a Python mapping corresponds to a single command, and is therefore atomic. A command's last result is the
+revision at which its effect can be read. A map exists only while it has a key, but its history is kept for longer.
 
-A record is ``>QQQ`` (create revision, mod revision, version) and then the value itself. Values are compared as bytes.
+A record consists of ``>QQQ`` (create revision, mod revision, version) followed by the value. Values are compared as
+bytes.
 """
 
 import struct
@@ -48,21 +50,21 @@ _unpack_from = _REVISIONS.unpack_from
 
 PAGE_BYTES_MAX = 1024 * 1024
 ENDED_MAX = 256  # keys in one `tidy`
-_LOOKBACK_MAX = 10_000  # changes that a condition looks through: in about 1 ms
-_CHANGE_BYTES = 32  # of a change in a reply, beside its key and records
-CURSORS_BYTES_MAX = 64 * 1024 * 1024  # held for all cursors together, because maps have changed
-NAME_SEPARATOR = b"\xff"  # no UTF-8 text has this byte
-_RECENT_MAX = 1024  # changes. Only a query that is further behind looks at each of its maps
-_TOPICS_MAX = 16  # a query of more maps waits for the one topic "maps"
+_LOOKBACK_MAX = 10_000  # changes that a condition may scan; takes about 1 ms
+_CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
+CURSORS_BYTES_MAX = 64 * 1024 * 1024  # the total that cursors may retain as their maps change
+NAME_SEPARATOR = b"\xff"  # this byte never occurs in UTF-8
+_RECENT_MAX = 1024  # changes; a query that is further behind must check each of its maps
+_TOPICS_MAX = 16  # a query on more maps waits for the single topic "maps"
 
 
 class _Expiring(NamedTuple):
-    """A new value that expires: after a ttl, with a session, or with whatever comes first."""
+    """A value to be written that expires after a ttl or when a session ends, whichever comes first."""
 
     value: bytes
     ttl_ms: int | None
     session: int = 0
-    keeps_expiry: bool = False  # a deadline or a session that the key has already counts instead
+    keeps_expiry: bool = False  # if true, the key's existing deadline or session takes precedence
 
 
 def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _Expiring | None:
@@ -70,29 +72,29 @@ def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _Expiring | No
 
 
 Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
-"""The new values, by map and key. None: the key is removed."""
+"""The values to write, by map and key. A value of None deletes the key."""
 
 
 @lru_cache(maxsize=32)
 def _split_names(names: bytes) -> frozenset[bytes]:
-    """A client asks for the same maps again and again, and there may be thousands."""
+    """Split joined map names. The result is cached, because clients repeatedly ask for the same, possibly long, list."""
     return frozenset(names.split(NAME_SEPARATOR))
 
 
 class Maps(Kind):
-    """All maps."""
+    """The replicated state of all maps, including their histories and expiring keys."""
 
     FIELDS = ("revisions", "forgotten", "cleared", "gaps")
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.maps: dict[bytes, BytesTable] = {}
-        self.revisions: dict[bytes, int] = {}  # of the last change of each map
-        self.histories: dict[bytes, History] = {}  # also of maps that are empty now
+        self.revisions: dict[bytes, int] = {}  # the revision of each map's last change
+        self.histories: dict[bytes, History] = {}  # including those of maps that are now empty
         self.history_bytes = 0  # of all histories together
         self.expiries = ExpiryIndex(context, RESERVED_MAPS)
-        self.forgotten = 0  # the last revision at which a map was changed that has no history any more
-        self.cleared: dict[bytes, bytes] = {}  # map -> the key from which on it may have obsolete expiries
+        self.forgotten = 0  # the latest revision in any history that has been discarded
+        self.cleared: dict[bytes, bytes] = {}  # map -> the first key that may have an obsolete expiry
         self.gaps: Gaps = []  # in revisions
         self._cursors: OrderedDict[tuple[bytes, int], MapCursor] = OrderedDict()
         self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map; not replicated
@@ -101,16 +103,16 @@ class Maps(Kind):
 
     @command(32, KeyRole.CLIENT)
     def put(self, name: Name, key: Key, value: Value) -> Reply:
-        """Reply: revision."""
+        """Set `key` to `value`, and reply with the revision."""
         return self._make({name: {key: value}})
 
     @command(33, KeyRole.CLIENT)
     def insert(self, name: Name, key: Key, value: Value) -> Reply:
         """
-        Set a key that is not there. Reply: revision.
+        Add a new key, and reply with the revision.
 
         Raises:
-            KeyExists: It is there.
+            KeyExists: The key already exists.
         """
         present = self._record(name, key)
         if present is not None:
@@ -119,7 +121,7 @@ class Maps(Kind):
 
     @command(34, KeyRole.CLIENT)
     def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> Reply:
-        """Reply: present value, was it inserted, revision."""
+        """Set `key` if it is absent. Reply with its resulting value, whether it was inserted, and the revision."""
         present = self._record(name, key)
         if present is not None:
             return present[_PREFIX:], False, self.context.index
@@ -127,17 +129,17 @@ class Maps(Kind):
 
     @command(35, KeyRole.CLIENT)
     def delete(self, name: Name, key: Key) -> Reply:
-        """Reply: was it there, revision."""
+        """Delete `key`, and reply with whether it existed and the revision."""
         return self._remove(name, key) is not None, self.context.index
 
     @command(36, KeyRole.CLIENT)
     def pop(self, name: Name, key: Key) -> Reply:
-        """Reply: value or None, revision."""
+        """Delete `key`, and reply with its former value (None if it was absent) and the revision."""
         return self._remove(name, key), self.context.index
 
     @command(37, KeyRole.CLIENT)
     def popitem(self, name: Name) -> Reply:
-        """Remove the item with the smallest key. Reply: key, value, revision; no key and no value if the map is empty."""
+        """Remove the smallest key. Reply with the key and its value (both None if the map is empty), and the revision."""
         table = self.maps.get(name)
         if table is None:
             return None, None, self.context.index
@@ -146,15 +148,16 @@ class Maps(Kind):
 
     @command(38, KeyRole.CLIENT)
     def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> Reply:
-        """Set all of the keys or none. Reply: revision."""
+        """Set several keys atomically, and reply with the revision."""
         return self._make({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
 
     @command(39, KeyRole.CLIENT)
     def clear(self, name: Name) -> Reply:
         """
-        Remove all keys. Reply: how many there were, revision.
+        Remove all keys, and reply with their number and the revision.
 
-        More than `update_pairs_max` keys are no changes in the history, which would take long. The history begins anew.
+        With more than `update_pairs_max` keys, recording each deletion would be too slow, so the history is reset
+        instead.
         """
         index = self.context.index
         table = self.maps.get(name)
@@ -181,9 +184,9 @@ class Maps(Kind):
         self, name: Name, key: Key, expected: Value | None, new: Value | None, ttl_ms: Uint | None = None
     ) -> Reply:
         """
-        Set a key if it has the expected value. None stands for a key that is not there.
+        Set `key` to `new` if its current value is `expected`. For both arguments, None means that the key is absent.
 
-        Reply: was it as expected, value found if not, revision.
+        Reply with whether the value matched, the actual value if it did not, and the revision.
         """
         record = self._record(name, key)
         current = None if record is None else record[_PREFIX:]
@@ -194,10 +197,10 @@ class Maps(Kind):
     @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
         """
-        Say how much history a map keeps, also when it has no keys. None: as much as the limits say. Reply: revision.
+        Set how much history a map keeps, even while it is empty, and reply with the revision. None selects the default.
 
         Raises:
-            QuotaExceeded: Of `maps_max`: so many maps have settings already.
+            QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
         """
         changes_default, age_default = self._default_history
         settings = (
@@ -220,7 +223,7 @@ class Maps(Kind):
 
     @command(45, KeyRole.MEMBER)
     def limit_history(self, size_bytes: HistorySize) -> Reply:
-        """Set `history_size_bytes_max`. If the histories are larger, `tidy` shrinks them step by step."""
+        """Set `history_size_bytes_max`. If the histories exceed the new limit, `tidy` shrinks them gradually."""
         self.context.limits = self.context.limits._replace(history_size_bytes_max=size_bytes)
         return ()
 
@@ -235,16 +238,16 @@ class Maps(Kind):
         is_new: bool = False,
     ) -> Reply:
         """
-        Set a key that expires: after some time, with the session that sends this, or with whatever comes first.
+        Set a key that expires after `ttl_ms` or when the sending session ends, and reply with the revision.
 
-        A command that sets the key without a ttl makes it last, except `add`. Reply: revision.
+        Setting the key again without a ttl makes it permanent, except in the case of `add`.
 
         Args:
-            is_new: As `insert`, and not as `put`.
+            is_new: If true, require the key to be absent, as `insert` does.
 
         Raises:
-            QuotaExceeded: Of `session_keys_max`, if not of the others.
-            KeyExists: See `insert`.
+            QuotaExceeded: `session_keys_max` or another limit would be exceeded.
+            KeyExists: `is_new` is true and the key already exists.
         """
         present = self._record(name, key) if is_new else None
         if present is not None:
@@ -266,7 +269,7 @@ class Maps(Kind):
     ) -> None:
         context = self.context
         if is_new and self._record(name, key) is not None:
-            return  # what has to be refused then is a reply, which is kept
+            return  # the command will fail with KeyExists, and that reply must be stored
         present = self.expiries.get(name, key)
         if ends_with_session and (present is None or present.session != context.session):
             count = self.expiries.count_of(context.session) + 1
@@ -279,15 +282,13 @@ class Maps(Kind):
     @command(44, KeyRole.CLIENT)
     def add(self, name: Name, key: Key, amount: Int, ttl_ms: Uint | None = None) -> Reply:
         """
-        Add to a value that is an integer in CBOR. A key that is not there counts as 0.
+        Add `amount` to a CBOR-encoded integer value, and reply with the new value and the revision.
 
-        The key ends when it would have ended. It gets `ttl_ms` only if it has no ttl.
-
-        Reply: the new value, revision.
+        A missing key counts as 0. The key keeps its existing expiry, and `ttl_ms` applies only if it has no ttl yet.
 
         Raises:
-            UsageError: The value is something else.
-            QuotaExceeded: The new value has more than 64 bits.
+            UsageError: The existing value is not an integer.
+            QuotaExceeded: The new value does not fit in 64 bits.
         """
         value = self._sum(name, key, amount)
         return value, *self._make({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
@@ -324,21 +325,21 @@ class Maps(Kind):
                 self._end(*place)
 
     def _expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
-        """When a key expires. `clear` leaves the expiries of a large map: they are of earlier revisions, so obsolete."""
+        """Return a key's expiry, or None if it has none. Obsolete entries left by `clear` on a large map are ignored."""
         expiry, record = self.expiries.get(name, key), self._record(name, key)
         if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
             return None
         return expiry
 
     def _end(self, name: bytes, key: bytes) -> None:
-        """Remove a key that has come to its end."""
+        """Remove an expired key, together with its entry in the expiry index."""
         if self._expiry(name, key) is not None:
             self._remove(name, key)
         self.expiries.discard(name, key)
 
     @command(42, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
-        """Drop what is due, see `due_ms`. If it is much, another `tidy` has to follow: this one takes a few milliseconds."""
+        """Remove expired keys and old history. Each call does a few milliseconds of work; `due_ms` shows if more remains."""
         now_ms = self.context.now_ms
         for place in self.expiries.due(now_ms, ENDED_MAX):
             self._end(*place)
@@ -359,7 +360,7 @@ class Maps(Kind):
         return ()
 
     def _drop_obsolete_expiries(self, name: bytes) -> None:
-        """Free some of the room that `clear` has left taken."""
+        """Remove one batch of the obsolete expiries that `clear` left behind for the map `name`."""
         keys = self.expiries.keys_of(name, self.cleared.pop(name), ENDED_MAX)
         for key in keys:
             if self._expiry(name, key) is None:
@@ -368,7 +369,7 @@ class Maps(Kind):
             self.cleared[name] = keys[-1] + b"\0"
 
     def due_ms(self) -> int | None:
-        """The elapsed time from which on there is something to `tidy`."""
+        """Return the elapsed time at which `tidy` next needs to run, or None if nothing is pending."""
         times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.values()]]
         if self.cleared or self.history_bytes > self.context.limits.history_size_bytes_max:
             times.append(self.context.now_ms)
@@ -401,16 +402,16 @@ class Maps(Kind):
 
     @condition(0)
     def key_is_at(self, name: Name, key: Key, revision: Uint) -> bool:
-        """The key was last changed at this revision. 0: it is not there."""
+        """Return True if the key was last changed at `revision`. A revision of 0 matches an absent key."""
         record = self._record(name, key)
         return (0 if record is None else _unpack_from(record)[1]) == revision
 
     @condition(1)
     def range_is_at(self, name: Name, revision: Uint, start: Bound = b"", stop: Bound | None = None) -> bool:
         """
-        No key with start <= key < stop has changed after this revision.
+        Return True if no key with start <= key < stop has changed after `revision`.
 
-        Also false if the map has changed too often since: then this would take long, or is no longer known.
+        The result is also False if the map has had too many changes since then to check them quickly, or at all.
         """
         history = self.histories.get(name)
         if history is None:
@@ -421,7 +422,7 @@ class Maps(Kind):
 
     @condition(2)
     def key_equals(self, name: Name, key: Key, value: Value | None) -> bool:
-        """The key has this value. None: it is not there."""
+        """Return True if the key has the given value. A value of None matches an absent key."""
         record = self._record(name, key)
         return (None if record is None else record[_PREFIX:]) == value
 
@@ -435,12 +436,12 @@ class Maps(Kind):
         ttl_ms: Uint | None = None,
         keeps_expiry: bool = False,
     ) -> None:
-        """Set a key. The ttl begins at the commit. With `keeps_expiry` the key ends as after `add`."""
+        """Set a key within a transaction. The ttl starts at the commit, and `keeps_expiry` preserves an existing expiry."""
         changes.setdefault(name, {})[key] = _Expiring(value, ttl_ms, keeps_expiry=keeps_expiry)
 
     @write(1)
     def delete_key(self, changes: dict[bytes, dict[bytes, Any]], name: Name, key: Key) -> None:
-        """Remove a key, if it is there."""
+        """Delete a key within a transaction, if it exists."""
         changes.setdefault(name, {})[key] = None
 
     def growth(self, changes: Changes) -> int:
@@ -478,7 +479,7 @@ class Maps(Kind):
         return size
 
     def _check_room_for_others(self, map_size_bytes: int, growth_bytes: int) -> None:
-        """The largest map leaves some of the state free. So a map that grows without end fails alone."""
+        """Stop the largest map from growing into the reserve, so that a runaway map does not make writes to others fail."""
         context = self.context
         maximum = context.limits.state_size_bytes_max - context.limits.reserve_size_bytes
         wanted = context.size_bytes + context.pending_bytes + growth_bytes
@@ -510,7 +511,7 @@ class Maps(Kind):
                 self._note(name, key, new, old)
 
     def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> ExpiryEntry | None:
-        """When a key expires that gets this value now. None: it lasts."""
+        """Return the expiry that `key` will have once `new` is written, or None if the key will be permanent."""
         deadline_ms = 0 if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
         session = new.session
         if new.keeps_expiry and (kept := self._expiry(name, key)) is not None:
@@ -521,13 +522,13 @@ class Maps(Kind):
 
     @query(1, KeyRole.READ_ONLY)
     def get(self, name: Name, key: Key) -> Reply:
-        """Reply: value or None."""
+        """Reply with the key's value, or None if it is absent."""
         record = self._record(name, key)
         return (None if record is None else record[_PREFIX:],)
 
     @query(12, KeyRole.READ_ONLY)
     def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
-        """Reply: [value or None, ...], of as many of the first keys as fit into a page."""
+        """Reply with the values of as many leading `keys` as fit into one page, using None for absent keys."""
         values: list[bytes | None] = []
         size = 0
         for key in keys:
@@ -540,7 +541,7 @@ class Maps(Kind):
 
     @query(2, KeyRole.READ_ONLY)
     def get_versioned(self, name: Name, key: Key) -> Reply:
-        """Reply: value or None, create revision, mod revision, version, revision of the map."""
+        """Reply with the key's value (or None), create revision, mod revision and version, and the map's revision."""
         record = self._record(name, key)
         revision = self.revisions.get(name, 0)
         if record is None:
@@ -549,12 +550,12 @@ class Maps(Kind):
 
     @query(3, KeyRole.READ_ONLY)
     def contains(self, name: Name, key: Key) -> Reply:
-        """Reply: is it there."""
+        """Reply with whether the map contains `key`."""
         return (self._record(name, key) is not None,)
 
     @query(10, KeyRole.READ_ONLY)
     def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
-        """Reply: whether the key exists (with the `expected` value, if given), and the ms until its deadline or None."""
+        """Reply with whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
         record, expiry = self._record(name, key), self._expiry(name, key)
         if record is None or expected not in (None, record[_PREFIX:]):
             return False, None
@@ -564,12 +565,12 @@ class Maps(Kind):
 
     @query(4, KeyRole.READ_ONLY)
     def size(self, name: Name) -> Reply:
-        """Reply: number of keys."""
+        """Reply with the number of keys in the map."""
         return (len(self.maps.get(name, ())),)
 
     @query(6, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[map, number of keys, size in bytes, revision], ...] sorted by name, are there more."""
+        """List maps by name. Reply with [map, number of keys, size in bytes, revision] rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
         names = sorted([name for name in self.maps if after is None or name > after])
         rows = [
@@ -591,17 +592,17 @@ class Maps(Kind):
         has_revisions: bool = False,
     ) -> Reply:
         """
-        One page of the items with start <= key < stop, in the order of the keys.
+        Read one page of the items with start <= key < stop, in key order.
 
-        The first page names no revision, or an earlier one. The next ones name the one in its reply, and begin after the last
-        key. A page may be empty although others follow: the map is being taken back to the revision.
+        The first request gives either no revision or a past one. Later requests give the revision from the first reply,
+        and start after the last key received. A page may be empty, with more to follow, while the map is being rewound.
 
-        Reply: revision, is there another page, [key, value, key, value, ...] or [key, key, ...].
+        Reply with the revision, whether another page follows, and [key, value, key, value, ...] or [key, key, ...].
 
         Args:
-            limit: Number of items that are wanted. There is no page beyond it.
-            limit_bytes: The first item comes even if it is larger.
-            has_revisions: Whole records instead of values.
+            limit: The maximum number of items. No further page is announced once it is reached.
+            limit_bytes: The maximum size of the page. The first item is returned even if it is larger.
+            has_revisions: If true, return whole records instead of values.
 
         Raises:
             UsageError, RevisionCompacted: See `versions`.
@@ -628,13 +629,13 @@ class Maps(Kind):
 
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> Reply:
-        """Reply: number of keys at a revision. None: it is not known yet, ask again. Raises as `versions` does."""
+        """Reply with the number of keys at `revision`, or None if the caller should retry. Errors are as for `versions`."""
         source = self._at(name, revision)
         return (None if source is None else len(source),)
 
     def _at(self, name: bytes, revision: int) -> BytesTable | TableView | None:
         """
-        A map as it was at a revision. None: it is being taken back to it, so try again.
+        Return the map as of `revision`, or None if that view is still being rebuilt and the caller should retry.
 
         Raises:
             UsageError, RevisionCompacted: See `versions`.
@@ -659,7 +660,7 @@ class Maps(Kind):
         return cursor.rewind.table if is_done else None
 
     def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> MapCursor:
-        """With a history, the map is taken back to the revision."""
+        """Open a cursor on a map, evicting the least recently used if necessary. Given `history`, rewind it to `revision`."""
         while len(self._cursors) >= self.context.scans_max:
             self._cursors.popitem(last=False)[1].close()
         view = (self.maps.get(name) or BytesTable(self.context)).view()
@@ -669,7 +670,7 @@ class Maps(Kind):
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
         held_bytes = 0
-        for key, cursor in reversed(list(self._cursors.items())):  # the one that was used last comes first
+        for key, cursor in reversed(list(self._cursors.items())):  # most recently used first
             held_bytes += cursor.held_bytes
             if unused_since_ms is None or cursor.used_ms < unused_since_ms or held_bytes > CURSORS_BYTES_MAX:
                 self._cursors.pop(key).close()
@@ -686,22 +687,24 @@ class Maps(Kind):
         limit_bytes: Uint = 256 * 1024,
     ) -> Reply:
         """
-        One page of the changes of some maps after the revision `since`, with start <= key < stop, in the order of the log.
+        Read one page of the changes to the named maps after the revision `since`, with start <= key < stop, in log
+        order.
 
-        Reply: revision up to which nothing is missing, [[map, revision, date in ms, key, new record or None, old
-        record or None], ...].
+        Reply with the revision up to which the result is complete, and [map, revision, date in ms, key, new record or
+        None, old record or None] rows.
 
-        A page may end within a log entry: see `split_page`. A revision that this member has not applied yet is no error:
-        there is nothing to tell.
+        A page may end in the middle of a log entry (see `split_page`). If this member has not applied `since` yet, the
+        page is simply empty.
 
         Args:
-            skip: Leave out the first changes. The earlier pages have brought so many of the next entry.
-            until: Leave out later revisions, and do not wait for changes.
-            limit_bytes: The first change comes even if it is larger.
+            skip: The number of leading changes to omit, because earlier pages have already delivered them.
+            until: If given, omit later revisions and do not wait for changes.
+            limit_bytes: The maximum size of the page. The first change is returned even if it is larger.
 
         Raises:
-            RevisionCompacted: Changes after `since` are no longer known, of the maps in `names`. `oldest` is the first
-                revision to ask for. Or `since` is lost: see `check_not_lost`.
+            RevisionCompacted: Changes after `since` have been dropped from the maps in the error's `names`, and its
+                `oldest` is the first revision that can be requested. Also raised if `since` was lost (see
+                `check_not_lost`).
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
@@ -728,7 +731,7 @@ class Maps(Kind):
 
     @changes.waits_for
     def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
-        """Single keys, ranges of a map, or many maps. See `_announce`."""
+        """Return the topics that a `changes` query waits for: single keys, key ranges or whole maps. See `_announce`."""
         wanted = _split_names(names)
         if len(wanted) > _TOPICS_MAX:
             return {"maps": wanted}
@@ -744,7 +747,7 @@ class Maps(Kind):
     def _changes_of(
         self, names: bytes, since: int, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, ChangeFields]]:
-        """Map and change, in the order of the log. Raises as `changes` does."""
+        """Return an iterator over the matching (map name, change) pairs in log order. Errors are as for `changes`."""
         check_not_lost(self.gaps, "revision", since)
         since = max(since, self.context.quiet.revision)
         found: list[Iterator[tuple[bytes, ChangeFields]]] = []
@@ -759,8 +762,8 @@ class Maps(Kind):
         if lost:
             oldest = max(lost.values())
             raise RevisionCompacted(
-                f"the changes after revision {since} are no longer known, only those after {oldest}: read the map, "
-                "and go on from there",
+                f"the changes after revision {since} are no longer known, only those after {oldest}: read "
+                "the map, and continue from there",
                 revision=since,
                 oldest=oldest,
                 names=NAME_SEPARATOR.join(lost),
@@ -768,7 +771,7 @@ class Maps(Kind):
         return merge(*found, key=lambda each: each[1][0])
 
     def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
-        """Those maps that may have changed after a revision. As a rule, the time does not grow with their number."""
+        """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
         if len(names) > 1 and self.forgotten <= since:
             changed: set[bytes] = set()
             for revision, name in reversed(self._recent):
@@ -778,7 +781,7 @@ class Maps(Kind):
         return names
 
     def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
-        """Whether the record of a key proves that it has not changed from a revision until its history begins."""
+        """Return True if the key's record proves that it did not change between `since` and the start of the history."""
         history = self.histories.get(name)
         if history is None:
             return False
@@ -788,17 +791,18 @@ class Maps(Kind):
     @query(8, KeyRole.READ_ONLY)
     def versions(self, name: Name, key: Key, at: Uint | None = None, limit: Uint = 1000) -> Reply:
         """
-        The values that a key had, newest first.
+        List the values that a key has had, newest first.
 
-        Reply: [[revision, date in ms or None, value or None], ...], are there more. No value: the key was removed. No
-        time: the value is older than the history.
+        Reply with [revision, date in ms, value] rows, and whether more follow. The value is None if the key was
+        deleted, and the date is None if the value is older than the history.
 
         Args:
-            at: Leave out what is newer than this revision. So the first row is the value of the key at it.
+            at: If given, omit newer revisions, so that the first row is the key's value at this revision.
 
         Raises:
             UsageError: The revision `at` is in the future.
-            RevisionCompacted: It is older than the history, which begins at `oldest`; or it is lost.
+            RevisionCompacted: The revision `at` was lost, or precedes the history, which begins at the error's
+                `oldest`.
         """
         if at is not None:
             self._check_revision(name, at)
@@ -819,7 +823,10 @@ class Maps(Kind):
         return rows, False
 
     def _check_revision(self, name: bytes, revision: int) -> None:
-        """Raises as `versions` does."""
+        """
+        Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if the map's history does not cover
+        it.
+        """
         check_not_lost(self.gaps, "revision", revision)
         present = self.context.index
         if revision > present:
@@ -849,7 +856,7 @@ class Maps(Kind):
         self._shrink_histories()
 
     def _announce(self, name: bytes, key: bytes | None) -> None:
-        """Let the queries of `changes` find a change. None: all keys were removed, and the history does not have them."""
+        """Record a change so that `changes` queries notice it. A `key` of None means that a large map was cleared."""
         self._recent.append((self.context.index, name))
         news = self.context.news
         if news is not None:
@@ -874,12 +881,12 @@ class Maps(Kind):
         return self.context.limits.history_changes_max, self.context.limits.history_age_ms_max
 
     def _has_ceased(self, name: bytes) -> bool:
-        """Whether there is nothing but the history of a map: neither keys nor settings."""
+        """Return True if the map has neither keys nor custom settings, so that only its history remains."""
         history = self.histories[name]
         return name not in self.maps and (history.changes_max, history.age_ms_max) == self._default_history
 
     def _forget(self, name: bytes) -> None:
-        """Drop the history of a map that has ceased."""
+        """Discard the history of a map that no longer exists."""
         history = self.histories.pop(name)
         self.history_bytes -= history.size_bytes
         self.forgotten = max(self.forgotten, history.revision)
@@ -901,7 +908,7 @@ class Maps(Kind):
     # --- state --------------------------------------------------------------------------------------------
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
-        """The maps by name, their histories by (name,), and the expiry index."""
+        """Return the maps keyed by name, their histories keyed by (name,), and the expiry index."""
         histories = {(name,): history for name, history in sorted(self.histories.items())}
         return {**dict(sorted(self.maps.items())), **histories, "endings": self.expiries.table}
 
@@ -951,16 +958,17 @@ class Maps(Kind):
         invariant(self.history_bytes == total, "size of all histories")
 
     def _make(self, changes: Changes) -> Reply:
-        """Check changes and make them. Returns the revision."""
+        """Check `changes` against the limits and apply them. Return a reply that contains the revision."""
         self.context.check_room(self.growth(changes))
         self.change(changes)
         return (self.context.index,)
 
     def peek(self, name: bytes, key: bytes) -> bytes | None:
         """
-        The record of a key, for every thread: its value begins at `VALUE_AT`. None: the key is not there.
+        Return a key's record, or None if it is absent. The value starts at `VALUE_AT`. Any thread may call this.
 
-        It counts only if `context.is_readable` is true afterwards. Otherwise ask the node thread.
+        The result is valid only if `context.is_readable` is still true afterwards. Otherwise, query through the node
+        thread.
         """
         table = self.maps.get(name)
         return None if table is None else table.get(key)
@@ -970,7 +978,7 @@ class Maps(Kind):
         return None if table is None else table.get(key)
 
     def _remove(self, name: bytes, key: bytes) -> bytes | None:
-        """Remove a key. Returns its value, None if it was not there."""
+        """Remove a key and return its value, or None if it was absent."""
         table = self.maps.get(name)
         record = None if table is None else table.delete(key)
         if table is None or record is None:

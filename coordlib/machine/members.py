@@ -1,16 +1,17 @@
-"""The members of the cluster: who belongs to it, with which disk, and which changes were asked for.
+"""
+The cluster's membership: its members, their disks, and the changes that have been requested.
 
-A command only notes a change. The leader then changes the configuration of consensus step by step, and reports each step
-with `settle`::
+A command only records a requested change. The leader then changes the Raft configuration step by step, and reports each
+step with `settle`::
 
    request ──▶ no role ──record_disk, settle──▶ learner ──settle──▶ voter
                   ▲                                └──── settle ──────┤
                   └── replaced: the name gets a new record ───────────┴──▶ leaving: the record is deleted
 
-The disk id of a record is empty until the disk is first seen. From then on it never changes: a member that comes back with
-another disk has lost its promises, and must not count.
+A record's disk id is empty until the disk is first seen, and never changes after that. A member that returns with a
+different disk has forgotten its promises, so it must not be counted.
 
-Invariant: a name gets a new record only after a configuration without this name is committed.
+Invariant: a name gets a new record only after a configuration without that name has been committed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -32,27 +33,31 @@ LEAVING: Final = "leaving"
 REPLACED: Final = "replaced"
 
 MEMBERS_MAX: Final = 30
-"""Room to exchange all members of the largest new cluster at once."""
+"""The maximum number of members, which leaves room to replace every member of the largest new cluster at once."""
 
 NAME_LENGTH_MAX: Final = 63
-"""As in the settings. Members could not send a much longer name to each other."""
+"""The same limit as in the settings. Members could not send a much longer name to each other."""
 
 
 class MemberRecord(NamedTuple):
-    """The place of one disk in the cluster. The defaults are those of a founding member. Wire, Disk: the order of fields."""
+    """
+    The record of one member and its disk. The defaults describe a founding member.
+
+    Wire, Disk: the order of the fields must not change.
+    """
 
     name: str
-    endpoint: str = ""  # "": the settings of each member tell it
-    disk_id: bytes = b""  # b"": not seen yet
-    since: int = 0  # index of the entry that made the record
-    role: str = VOTER  # in the configuration of consensus; "": not in it
-    goal: str = VOTER  # the role that was asked for
-    removal: str = ""  # LEAVING or REPLACED; "": it stays
-    next_endpoint: str = ""  # of the record that replaces this one
+    endpoint: str = ""  # if empty, each member takes it from its own settings
+    disk_id: bytes = b""  # empty until the disk is first seen
+    since: int = 0  # the index of the entry that created the record
+    role: str = VOTER  # the role in the Raft configuration, or empty if it has none
+    goal: str = VOTER  # the requested role
+    removal: str = ""  # LEAVING, REPLACED, or empty if the member is staying
+    next_endpoint: str = ""  # the endpoint of the record that will replace this one
 
     @property
     def state(self) -> str:
-        """For people: "voter", "learner", "joining", "leaving" or "replaced"."""
+        """The member's state for display: "voter", "learner", "joining", "leaving" or "replaced"."""
         return self.removal or (self.role if self.role == self.goal else "joining")
 
     @property
@@ -62,10 +67,10 @@ class MemberRecord(NamedTuple):
 
 class MemberRegistry(Kind):
     """
-    All members.
+    The replicated records of all the cluster's members.
 
     Attributes:
-        version: Index of the entry that last changed the records. 0: the cluster has its founding members, as it always had.
+        version: The index of the entry that last changed the records, or 0 if the membership has never changed.
     """
 
     FIELDS = ("version",)
@@ -78,11 +83,11 @@ class MemberRegistry(Kind):
         self.version = 0
 
     def found(self, members: Iterable[tuple[str, str, bytes]]) -> None:
-        """Set the members of a new cluster: (node, endpoint, disk id or empty)."""
+        """Set the founding members of a new cluster, each given as (node, endpoint, disk id). The disk id may be empty."""
         self._store([MemberRecord(*member) for member in members], 0)
 
     def records(self) -> dict[str, MemberRecord]:
-        """The records by name, sorted."""
+        """Return the members' records, keyed and sorted by name."""
         return {key.decode(): MemberRecord(key.decode(), *record) for key, record in self.table.items()}
 
     def all(self) -> list[tuple[str, str, bytes]]:
@@ -108,17 +113,17 @@ class MemberRegistry(Kind):
 
     @command(10, KeyRole.MEMBER, is_internal=True)
     def log_time(self, date_offset_ms: Int) -> Reply:
-        """Set the date by the members' clocks. Like every entry, it also makes the elapsed time durable."""
+        """Set the date according to the members' clocks. Like any entry, this also makes the elapsed time durable."""
         self.context.date_offset_ms = date_offset_ms
         return ()
 
     @command(8, KeyRole.MEMBER, is_internal=True)
     def record_disk(self, node: Text, disk_id: Identity) -> Reply:
         """
-        Record the disk of a member. Reply: was it new.
+        Record a member's disk id, and reply with whether it was previously unknown.
 
         Raises:
-            ConditionFailed: There is no such member, or it has another disk.
+            ConditionFailed: The member does not exist, or is already recorded with a different disk.
         """
         records = self.records()
         known = _record(records, node).disk_id
@@ -138,12 +143,14 @@ class MemberRegistry(Kind):
         promote: Sequence[Word],
     ) -> Reply:
         """
-        Ask for changes, all or none. Reply: was anything new.
+        Request a set of membership changes atomically, and reply with whether any record changed.
 
         Args:
-            add: Name, endpoint, and whether it is to vote.
-            replace: Name, and the endpoint of its new disk; "": the same as before.
-            promote: These are to vote, and to stay.
+            add: The name and endpoint of each new member, and whether it should be a voter.
+            remove: The names of the members to remove.
+            replace: The name of each member whose disk is to be replaced, and its new endpoint, or "" to keep the old
+                one.
+            promote: The names of the members that should become voters. Any pending removal is cancelled.
 
         Raises:
             ConditionFailed: A name is unknown or taken, an endpoint is taken, or no voter would remain.
@@ -173,11 +180,11 @@ class MemberRegistry(Kind):
 
     @command(105, KeyRole.MEMBER, is_internal=True)
     def settle(self, voters: Sequence[Word], learners: Sequence[Word]) -> Reply:
-        """Note the configuration of consensus. It is committed, and the newest in the log. Reply: was anything new."""
+        """Record the latest Raft configuration, which must be committed, and reply with whether any record changed."""
         return self._update(self.settled(voters, learners), self.context.index)
 
     def settled(self, voters: Sequence[str], learners: Sequence[str]) -> dict[str, MemberRecord]:
-        """The records as `settle` would leave them."""
+        """Return the records that `settle` would produce for this configuration, without storing them."""
         records = {}
         for name, record in self.records().items():
             role = VOTER if name in voters else LEARNER if name in learners else ""
@@ -191,21 +198,21 @@ class MemberRegistry(Kind):
 
     @query(32, KeyRole.READ_ONLY)
     def listing(self) -> Reply:
-        """Reply: [[node, endpoint, disk id], ...], sorted by node."""
+        """Reply with a [node, endpoint, disk id] row for each member, sorted by node."""
         return (self.all(),)
 
     @query(33, KeyRole.READ_ONLY)
     def date(self) -> Reply:
-        """Reply: the date in ms since 1970. The leader replies with the present one, others with that of the last entry."""
+        """Reply with the date in ms since 1970: the current date on the leader, or that of the last entry elsewhere."""
         context = self.context
         now_ms = context.present_ms()
         return (now_ms + context.date_offset_ms,)
 
     @query(106, KeyRole.READ_ONLY)
     def member_list(self) -> Reply:
-        """Reply: [record, ...] sorted by name, and `Context.contacts` of the member that answers."""
+        """Reply with the members' records, sorted by name, and the answering member's `Context.contacts`."""
         contacts = self.context.contacts()
-        # A cluster with its log in etcd has no records: its members are the processes that run.
+        # A cluster whose log is in etcd has no records. Its members are simply the running processes.
         return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)
 
 

@@ -1,4 +1,4 @@
-"""The registry of services: the sessions that host each one. A registration ends with its session."""
+"""The service registry, which records the sessions that host each service. A registration expires with its session."""
 
 import struct
 from typing import Any
@@ -17,7 +17,7 @@ _ROWS_MAX = 1000
 
 
 class Services(Kind):
-    """All registrations."""
+    """The replicated state of all service registrations."""
 
     TABLES = ("table",)
 
@@ -31,10 +31,12 @@ class Services(Kind):
     @command(72, KeyRole.CLIENT)
     def register(self, service: Word, instance: Text) -> Reply:
         """
-        Have the session host a service until it ends or unregisters it. Reply: is it new.
+        Register the current session as a host of `service`, and reply with whether the registration is new.
+
+        The registration lasts until the session unregisters it or ends.
 
         Args:
-            instance: Any text, to tell the hosts of a service apart.
+            instance: An arbitrary label that distinguishes the hosts of a service.
         """
         self._check_register(service, instance)
         context = self.context
@@ -58,7 +60,7 @@ class Services(Kind):
 
     @command(73, KeyRole.CLIENT)
     def unregister(self, service: Word) -> Reply:
-        """Reply: was it registered."""
+        """Remove the current session's registration for `service`, and reply with whether it existed."""
         return (self._remove(self.context.session, service),)
 
     @query(72, KeyRole.READ_ONLY)
@@ -66,10 +68,12 @@ class Services(Kind):
         self, service: Word | None = None, after: tuple[Word, Uint] | None = None, limit: Uint = 1000
     ) -> Reply:
         """
-        Registrations of one service, or of all. Reply: [[service, session, owner, instance, since ms], ...], are there more.
+        List the registrations for one service, or for all services if `service` is None.
+
+        Reply with [service, session, owner, instance, since ms] rows, and whether more follow.
 
         Args:
-            after: Service and session of the last row of the page before.
+            after: The service and session in the last row of the previous page.
         """
         limit = max(1, min(limit, _ROWS_MAX))
         start = None if after is None else tuple(after)

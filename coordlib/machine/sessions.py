@@ -1,11 +1,12 @@
-"""The live sessions, and the replies to their requests.
+"""
+The live sessions, and the stored replies to their requests.
 
-Exactly once: a request is known by its session and sequence. Its reply is kept, and is sent again if the request comes
-again. Each request also carries the session's *mark*: the session has the replies to all sequences below it, so they are
-dropped. A request below the mark, or of a session that has ended, is refused. So a request is executed at most once, however
-often it is sent.
+A request is identified by its session and sequence. Its reply is stored, and is sent again if the request is repeated.
+Each request also carries the session's *mark*, which acknowledges the replies to all lower sequences so that they can
+be dropped. A request is rejected if it is below the mark or its session has ended. As a result, a request is executed
+at most once, however often it is sent.
 
-There is no clock here: a session ends because a command says so. `live` tells the leader's timers what they need.
+This module has no clock, so a session ends only through a command. `live` supplies the data for the leader's timers.
 """
 
 import struct
@@ -35,13 +36,13 @@ __all__ = ["LiveSession", "Session", "Sessions"]
 
 _ID = struct.Struct(">Q")
 
-# Beyond `replies_max`, requests are refused. A session that goes on regardless is ended at this multiple of it. A correct
-# leader does not let it come so far: it refuses before it appends.
+# Requests beyond `replies_max` are rejected, and a session that keeps sending them is terminated at this multiple of
+# the limit. A correct leader never lets that happen, because it rejects such requests before appending them.
 OVERLOAD_FACTOR = 4
 
 
 class LiveSession(NamedTuple):
-    """What the leader's timers need to know. `remaining_ms` is None if the session has its full TTL."""
+    """The data that the leader needs to time a session out. `remaining_ms` is None if the session has its full TTL."""
 
     session: int
     ttl_ms: int
@@ -50,7 +51,7 @@ class LiveSession(NamedTuple):
 
 
 class Session:
-    """One session. Changed only by `Sessions`."""
+    """The replicated state of one session, including its stored replies. Only `Sessions` may modify it."""
 
     __slots__ = (
         "id",
@@ -71,7 +72,7 @@ class Session:
         self.owner = owner
         self.opened_ms = opened_ms
         self.remaining_ms: int | None = None
-        self.mark = 0  # the session has the replies to all sequences below it
+        self.mark = 0  # the replies to all lower sequences have been acknowledged
         self.replies: dict[int, bytes] = {}  # Invariant: every key >= mark
         self.replies_bytes = 0
 
@@ -109,7 +110,7 @@ Remaining: TypeAlias = Annotated[int, _check_remaining]
 
 
 class Sessions(Kind):
-    """All sessions that are alive."""
+    """The replicated state of all live sessions."""
 
     TABLES = ("table",)
 
@@ -131,7 +132,7 @@ class Sessions(Kind):
 
     @command(1, KeyRole.CLIENT, needs_session=False)
     def open(self, nonce: Identity, ttl_ms: Ttl, owner: Text) -> Reply:
-        """Open a session. The same nonce finds the same session while it is alive. Reply: session."""
+        """Open a session and reply with its id. Repeating the nonce returns the same session for as long as it is alive."""
         context = self.context
         id = self._nonces.get(nonce)
         if id is None:
@@ -149,18 +150,18 @@ class Sessions(Kind):
 
     @command(2, KeyRole.CLIENT)
     def close(self) -> Reply:
-        """End the session that sends this, and free all that it holds."""
+        """Close the session that sent this command, and release everything that it holds."""
         self.end([self.context.session], "closed")
         return ()
 
     @command(3, KeyRole.MEMBER, is_internal=True)
     def expire(self, sessions: Sequence[Uint]) -> Reply:
-        """End those of the sessions that are alive. Reply: how many were."""
+        """Expire the given sessions, and reply with the number that were still alive."""
         return (self.end(sessions, "expired"),)
 
     @command(4, KeyRole.MEMBER, is_internal=True)
     def checkpoint(self, remaining: Sequence[tuple[Uint, Remaining]]) -> Reply:
-        """Record what is left of the TTL of sessions: (session, ms); -1 for the full TTL."""
+        """Record the remaining TTL of sessions, given as (session, ms) pairs in which -1 means the full TTL."""
         for id, remaining_ms in remaining:
             session = self._live.get(id)
             if session is not None:
@@ -169,7 +170,7 @@ class Sessions(Kind):
         return ()
 
     def end(self, ids: Sequence[int], reason: str) -> int:
-        """End sessions, and with them everything that they hold in other kinds of state. Returns how many were alive."""
+        """End the given sessions and release everything that they hold. Return the number that were still alive."""
         context = self.context
         ended = [id for id in sorted(set(ids)) if id in self._live]
         for id in ended:
@@ -177,7 +178,7 @@ class Sessions(Kind):
             del self._nonces[session.nonce]
             self.replies_bytes -= session.replies_bytes
             self.table.delete(_ID.pack(id))
-        # All of them have ended before a lock is granted to the next waiter.
+        # Remove all of the sessions first, so that none of them is granted a lock that another one releases.
         for kind in context.kinds.values():
             kind.end_sessions(ended)
         context.effects.extend([SessionEnded(id, reason) for id in ended])
@@ -187,11 +188,11 @@ class Sessions(Kind):
 
     def lookup(self, id: int, sequence: int) -> bytes | None:
         """
-        The reply kept for a request. None: it was never applied.
+        Return the stored reply to a request, or None if the request has not been applied.
 
         Raises:
-            SessionExpired: There is no such session.
-            StaleRequest: The session has acknowledged the reply.
+            SessionExpired: The session does not exist.
+            StaleRequest: The session has already acknowledged the reply.
         """
         session = self._live.get(id)
         if session is None:
@@ -202,16 +203,16 @@ class Sessions(Kind):
 
     def check(self, id: int, sequence: int, acknowledged: int, pending: int) -> None:
         """
-        Refuse a request that would not be executed, before it is appended.
+        Check that a request can be executed, before it is appended to the log.
 
         Args:
-            pending: Requests of this session that are in the log and not applied yet.
+            pending: The number of this session's requests that are in the log but not yet applied.
 
         Raises:
             SessionExpired, StaleRequest: See `lookup`.
-            Overloaded: Too many replies wait for the session's acknowledgement. The oldest unanswered request is never
-                refused for that: nothing can be acknowledged before it.
-            RemoteProtocolError: Sequence or acknowledgement cannot be right.
+            Overloaded: The session has too many unacknowledged replies. The oldest unanswered request is exempt,
+                because nothing more can be acknowledged until it has been answered.
+            RemoteProtocolError: The sequence or the acknowledgement is invalid.
         """
         session = self._live.get(id)
         if session is None:
@@ -233,11 +234,12 @@ class Sessions(Kind):
 
     def begin(self, id: int, sequence: int, acknowledged: int) -> bytes | None:
         """
-        Begin to apply a request: note the acknowledgement, and return the reply that it has. None: execute it.
+        Process a request's acknowledgement, and return its stored reply, or None if the request should be executed.
 
         Raises:
-            SessionExpired, StaleRequest, RemoteProtocolError: Do not execute it, and keep no reply.
-            Overloaded: Do not execute it, and keep this as its reply: so it is not executed later either.
+            SessionExpired, StaleRequest, RemoteProtocolError: The request must not be executed, and no reply is stored.
+            Overloaded: The request must not be executed. The caller stores this error as its reply, so that a retry is
+                not executed either.
         """
         session = self._live.get(id)
         if session is None:
@@ -273,7 +275,7 @@ class Sessions(Kind):
         return None
 
     def finish(self, id: int, sequence: int, reply: bytes) -> None:
-        """Keep the reply to a request, unless the request has ended its session."""
+        """Store the reply to a request, unless the request has ended its own session."""
         session = self._live.get(id)
         if session is not None:
             if self.table.views:
@@ -283,7 +285,7 @@ class Sessions(Kind):
             self.replies_bytes += len(reply)
 
     def withdraw(self, sequence: int) -> None:
-        """Have an earlier request of the present session refused, if it has not been applied. It may still arrive."""
+        """Ensure that an earlier request of the current session is rejected if it has not been applied and arrives later."""
         id = self.context.session
         session = self._live.get(id)
         if session is not None and sequence >= session.mark and sequence not in session.replies:
@@ -297,16 +299,16 @@ class Sessions(Kind):
     # --- for the node -------------------------------------------------------------------------------------
 
     def live(self) -> Iterator[LiveSession]:
-        """Yield what the leader's timers need about each session, oldest first."""
+        """Yield a `LiveSession` for each session, oldest first."""
         for id, session in sorted(self._live.items()):
             yield LiveSession(id, session.ttl_ms, session.remaining_ms, session.owner)
 
     def ttl_ms(self, id: int) -> int:
-        """The TTL that a live session was opened with."""
+        """Return the TTL with which the live session `id` was opened."""
         return self._live[id].ttl_ms
 
     def owner_of(self, id: int) -> str:
-        """The name that the session gave itself, empty if it has ended."""
+        """Return the owner name with which a session was opened, or an empty string if the session has ended."""
         session = self._live.get(id)
         return "" if session is None else session.owner
 

@@ -1,8 +1,9 @@
-"""The form of a snapshot: a stream of blocks, written and read a slice at a time.
+"""
+The snapshot format: a stream of blocks that is written and read incrementally.
 
-Disk: ``CLSN``, format version ``>H``, then blocks: length ``>I`` and a CBOR array of that many bytes, which begins with a
-`Block`. The bytes follow from the content alone, so they are the same on every member that applied the same log. The
-storage and the wire guard their integrity.
+Disk: a snapshot consists of ``CLSN``, the format version (``>H``), and the blocks. Each block is a length (``>I``)
+followed by a CBOR array of that size, whose first item is a `Block`. The bytes depend only on the content, so they are
+identical on all members that have applied the same log. Their integrity is protected by the storage and wire layers.
 """
 
 from __future__ import annotations
@@ -26,28 +27,28 @@ _PREAMBLE = struct.Struct(">4sH")
 _LENGTH = struct.Struct(">I")
 
 PREAMBLE = _PREAMBLE.pack(MAGIC, SNAPSHOT_VERSION)
-BLOCK_BYTES_MAX = 64 * 1024 * 1024  # far above the largest record; below what would hurt to allocate
-_BLOCKS_MAX = 64  # made for one call of `next`, however small they are
+BLOCK_BYTES_MAX = 64 * 1024 * 1024  # far larger than any record, but still safe to allocate
+_BLOCKS_MAX = 64  # the most blocks that one call to `next` produces, however small they are
 
 KindView: TypeAlias = tuple[bytes, Sequence[tuple[Any, TableView | LedgerView | HistoryView]]]
-"""A kind of state as it was: its KIND block, and its tables by name."""
+"""A frozen view of one kind of state, consisting of its KIND block and its named tables."""
 
 
 class Block(IntEnum):
     HEADER = 0  # applied index, elapsed time and offset of the date in ms, limits
-    KIND = 1  # name, fields; the tables that follow are of this kind
+    KIND = 1  # name, fields; the tables that follow belong to this kind
     TABLE = 2  # name, [key, record, ...] or the records of a ledger
     END = 3  # number of blocks before it
 
 
 class UnknownSnapshot(FatalError):
-    """The snapshot is of a newer version. Nothing was changed. Upgrade this member."""
+    """The snapshot was written by a newer version. Nothing was changed. Upgrade this member."""
 
     code = "unknown-snapshot"
 
 
 def pack_block(block: Block, *fields: object) -> bytes:
-    """Make a block."""
+    """Encode a snapshot block of the given type, prefixed with its length."""
     body = encode_canonical((block.value, *fields))
     return _LENGTH.pack(len(body)) + body
 
@@ -68,9 +69,9 @@ def pack_all(header: bytes, kinds: Sequence[KindView]) -> Iterator[bytes]:
 
 class SnapshotSource:
     """
-    Reads a state as it was when the snapshot was begun, while it goes on changing.
+    A reader that serialises the state as it was when the snapshot began, while the live state continues to change.
 
-    It holds what the state no longer has, at most as much again as the state. So close it.
+    It retains data that the live state has since replaced, which can double the memory use, so close it promptly.
     """
 
     __slots__ = ("_blocks", "_buffer", "_close", "_is_closed")
@@ -83,12 +84,13 @@ class SnapshotSource:
 
     def next(self, size_bytes_max: int) -> bytes | None:
         """
-        Return the next bytes, at most `size_bytes_max` (> 0) and possibly fewer; None at the end.
+        Return the next part of the snapshot, or None at the end. The result is at most `size_bytes_max` (> 0) bytes
+        long.
 
-        Takes a few milliseconds at most for a quarter of a megabyte.
+        Producing a quarter of a megabyte takes a few milliseconds at most.
 
         Raises:
-            LocalProtocolError: It was closed.
+            LocalProtocolError: The source has been closed.
         """
         if self._is_closed:
             raise LocalProtocolError("the snapshot was closed")
@@ -105,7 +107,7 @@ class SnapshotSource:
         return result or None
 
     def close(self) -> None:
-        """Let go of everything that was remembered for this snapshot. Idempotent."""
+        """Release everything that was retained for this snapshot. It is safe to call this more than once."""
         if not self._is_closed:
             self._is_closed = True
             self._buffer = bytearray()
@@ -115,15 +117,15 @@ class SnapshotSource:
 
 class SnapshotSink:
     """
-    Takes a snapshot in pieces of any size, and replaces the state only when all of it is there and right.
+    A receiver that accepts a snapshot in pieces, and replaces the state only once the snapshot is complete and valid.
 
-    After an error, or without `finish`, the state is what it was. The sink is of no further use then.
+    If an error occurs or `finish` is never called, the state is unchanged. A sink cannot be reused after an error.
 
     Args:
-        load: Takes a block and its fields.
-        finish: Replaces the state.
-        events: Of streams, as far as the new state has been loaded: position of the oldest one, and of the next one. The member
-            must have them before it calls `finish`.
+        load: Called with each block's type and fields.
+        finish: Called to replace the state.
+        events: Returns the positions of the oldest and the next stream event in the state loaded so far. The member
+            must have the events in that range before it calls `finish`.
     """
 
     __slots__ = ("_buffer", "_count", "_finish", "_has_ended", "_has_preamble", "_is_dead", "_load", "events")
@@ -145,11 +147,11 @@ class SnapshotSink:
 
     def feed(self, data: bytes) -> None:
         """
-        Take the next bytes. Time is proportional to their number: hand over slices.
+        Process the next piece of the snapshot. The time taken is proportional to its size, so keep the pieces small.
 
         Raises:
-            RemoteProtocolError: This is not a snapshot, or a damaged one.
-            UnknownSnapshot: It is of a newer version.
+            RemoteProtocolError: The data is not a snapshot, or is damaged.
+            UnknownSnapshot: The snapshot was written by a newer version.
         """
         if self._is_dead:
             raise LocalProtocolError("the restore has failed or is finished: begin another")
@@ -168,7 +170,7 @@ class SnapshotSink:
         Replace the state with the snapshot.
 
         Raises:
-            RemoteProtocolError: The end is missing. The state is unchanged.
+            RemoteProtocolError: The snapshot is incomplete. The state is unchanged.
         """
         if self._is_dead:
             raise LocalProtocolError("the restore has failed or is finished: begin another")

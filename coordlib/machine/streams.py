@@ -1,21 +1,24 @@
-"""Event streams: events are appended, and never changed.
+"""
+Append-only event streams.
 
-An event has a *version*, which counts the events of its stream, and a *position*, which counts those of all streams. Both
-begin with 1, and never begin again: not after a delete, and not when old events are dropped.
+Each event has a *version*, which numbers the events of its own stream, and a *position*, which numbers the events of
+all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped.
 
-Only a restore skips positions (see `gaps`). The state and the files count events without these gaps. So the positions in
-arguments and replies are translated, and a stored event has its own one as applications see it.
+Only a restore skips positions (see `gaps`). The state and the files number events without these gaps, so positions in
+arguments and replies are translated. A stored event records its position as applications see it.
 
-Events themselves are not in the state. Applying a command emits them as an effect (`EventsAppended`). The member
-keeps them in files, where queries read them (`Context.events`). So memory holds only the end of each stream: its version
-and its *trail*. Of a deleted stream it holds the last version. Queries hide the events up to that one.
+The events themselves are not part of the state. Applying a command emits them as an effect (`EventsAppended`), and the
+member stores them in files, from which queries read them (`Context.events`). Memory therefore holds only the end of
+each stream, meaning its version and its *trail*. For a deleted stream it holds the last version, and queries hide all
+events up to that version.
 
-A trail is a backward skip list. It has the position of the last event; that of the last event whose version is a
-multiple of 32; of 1024; and so on. Each stored event has the trail of the events before it. So any version is found with few
-reads, and nothing has to list all events.
+A trail is a backward skip list. It holds the position of the last event, then that of the last event whose version is a
+multiple of 32, then of 1024, and so on. Each stored event carries the trail of the events before it, so any version can
+be found in a few reads without an index of all events.
 
-Disk: a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata, length of
-the trail), the trail (8 bytes each), stream, type, metadata, data. The end of a stream is ``>Q`` (version) and a trail.
+Disk: a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata, length
+of the trail), followed by the trail (8 bytes per level), stream, type, metadata and data. The end of a stream is ``>Q``
+(version) followed by a trail.
 """
 
 import struct
@@ -51,14 +54,14 @@ __all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest
 NO_STREAM = 0
 ANY = -1
 EXISTS = -2
-"""What an append may expect of its stream, instead of a version: no event, anything, at least one event."""
+"""The special expected versions, which require a stream to have no events, any number of events, or at least one event."""
 
 STRIDE = 32
-PAGE_EVENTS_MAX = 128  # of one stream: each costs two reads, of 0.2 ms if they are not in the page cache
+PAGE_EVENTS_MAX = 128  # per stream; each event costs two reads, of 0.2 ms if uncached
 SCAN_EVENTS_MAX = 1024
 PAGE_BYTES_MAX = 1024 * 1024
 APPEND_IDS_MAX = 50_000
-"""So many ids of appends are remembered. They take about 20 MiB of the state."""
+"""The number of append ids that are remembered. They occupy about 20 MiB of the state."""
 
 _TIMES_MAX = 1000
 _EVENT = struct.Struct(">QQQ16sHHIB")
@@ -71,7 +74,7 @@ _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}
 
 
 class StoredEvent(NamedTuple):
-    """An event, as queries return it."""
+    """A stored event, decoded from the form in which queries return it."""
 
     position: int
     version: int
@@ -88,7 +91,7 @@ class StoredEvent(NamedTuple):
 
 
 def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, bytes]:
-    """The fields of a `StoredEvent`. A plain tuple is made much faster."""
+    """Decode a stored event into the fields of a `StoredEvent`, as a plain tuple because that is much faster to build."""
     position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(stored)
     stream = _EVENT.size + 8 * levels
     type = stream + stream_size
@@ -99,13 +102,13 @@ def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, b
 
 
 class _Place(NamedTuple):
-    """A version of a stream, and the trail that leads to it and back from it."""
+    """A point in a stream, consisting of a version and the trail that leads to that event and earlier ones."""
 
     version: int
     trail: bytes
 
     def position(self, level: int = 0) -> int:
-        """Of the last event whose version is a multiple of `STRIDE` ** `level`."""
+        """Return the position of the last event whose version is a multiple of `STRIDE` ** `level`."""
         return int.from_bytes(self.trail[8 * level : 8 * level + 8])
 
 
@@ -121,7 +124,7 @@ _check_each_event = check_of(Annotated[Sequence[EventFields], "append_events_max
 
 
 def _check_events(value: Any, limits: Limits) -> None:
-    """Accept the usual events without a call for each field. `_check_each_event` judges all others."""
+    """Validate a list of events, using a fast path for typical ones and `_check_each_event` for the rest."""
     if type(value) is list and len(value) <= limits.append_events_max:
         word_max, size_max = limits.name_size_bytes_max // 4, limits.value_size_bytes_max
         for event in value:
@@ -140,21 +143,21 @@ def _check_events(value: Any, limits: Limits) -> None:
 Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
 
 Changes: TypeAlias = dict[bytes, tuple[Sequence[EventFields], list[tuple[bytes, int, bytes]]]]
-"""By stream: the new events; and for each append with an id: this id, its digest, and the id of its last event."""
+"""The changes to each stream: its new events, and (append id, digest, last event's id) for each append that has an id."""
 
 
 class Streams(Kind):
     """
-    The ends of all streams, and which events are kept.
+    The replicated state of all event streams: the end of each stream, and the range of events that is retained.
 
     Attributes:
-        first: Position of the oldest event that is kept.
-        next: Position of the next event that is appended.
-        keep_events, keep_ms: Older events are dropped. 0: all are kept.
-        times: Log time of some positions, ascending. They are `step_ms` apart.
-        last_hidden: No event after this position is of a deleted stream.
-        next_slot: Of `slots`, a ring buffer of the keys of `receipts`.
-        gaps: The positions that restores have skipped.
+        first: The position of the oldest retained event.
+        next: The position that the next appended event will have.
+        keep_events, keep_ms: The retention limits by count and by age. 0 means no limit.
+        times: The log times of a sample of positions, in ascending order and `step_ms` apart.
+        last_hidden: The position after which no event belongs to a deleted stream.
+        next_slot: The next index in `slots`, which is a ring buffer of the keys of `receipts`.
+        gaps: The ranges of positions that restores have skipped.
     """
 
     FIELDS = (
@@ -191,7 +194,7 @@ class Streams(Kind):
         return with_gaps(self.gaps, self.next - 1)
 
     def skip_to(self, resumed: int) -> None:
-        """Record a restore: the next event comes after this position."""
+        """Record the gap left by a restore, so that the next event's position is greater than `resumed`."""
         kept = with_gaps(self.gaps, self.next) - 1
         if resumed > kept:
             self.gaps.append([kept, resumed])
@@ -201,16 +204,16 @@ class Streams(Kind):
     @command(88, KeyRole.CLIENT)
     def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = 0) -> Reply:
         """
-        Append events to a stream. Reply: version and position of the last one, revision.
+        Append events to a stream, and reply with the last event's version and position, and the revision.
 
         Args:
-            expected: The version of the stream before, or one of `NO_STREAM`, `EXISTS` and `ANY`.
-            digest: Of the events, if the id of the first one is that of the append; else 0. If this id is remembered, nothing
-                is appended, and the reply has the first version and position.
+            expected: The version that the stream must have, or one of `NO_STREAM`, `EXISTS` and `ANY`.
+            digest: A digest of the events if the first event's id also identifies the append, and otherwise 0. If that
+                id is already known, nothing is appended, and the reply contains the original version and position.
 
         Raises:
-            VersionConflict: The stream is at another version.
-            UsageError: Other events were appended with this id.
+            VersionConflict: The stream is not at the expected version.
+            UsageError: Different events have already been appended with this id.
         """
         changes = _changes_of(stream, events, digest)
         growth = self.growth(changes)
@@ -231,12 +234,12 @@ class Streams(Kind):
     @command(89, KeyRole.CLIENT)
     def delete(self, stream: Name, expected: Expected = ANY) -> Reply:
         """
-        Hide the events of a stream from all queries. Reply: version it had, revision.
+        Hide a stream's events from all queries, and reply with the version that the stream had and the revision.
 
-        It then counts as `NO_STREAM`. Its next event has the version after the last hidden one.
+        The stream then matches `NO_STREAM`, but new events continue its numbering after the last hidden version.
 
         Raises:
-            VersionConflict: The stream is at another version.
+            VersionConflict: The stream is not at the expected version.
         """
         version = self._version(stream)
         _check_version(version, expected)
@@ -249,9 +252,10 @@ class Streams(Kind):
     @command(90, KeyRole.CLIENT)
     def retain(self, events: Uint, age_ms: Uint) -> Reply:
         """
-        Keep only the newest events of all streams, and those that are not older than this. 0: no such limit.
+        Limit retention across all streams to the newest `events` events and to an age of `age_ms`. 0 means no limit.
 
-        Events are dropped when others are appended. Reply: position of the oldest event that is kept.
+        Old events are dropped now and whenever others are appended. Reply with the position of the oldest retained
+        event.
         """
         self.keep_events, self.keep_ms = events, age_ms
         self._drop_old()
@@ -259,7 +263,10 @@ class Streams(Kind):
 
     @command(91, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
-        """Drop the events that have become too old, as an append does. The leader logs this while a disk is nearly full."""
+        """
+        Drop events that have become too old, as an append would. The leader logs this command while a disk is nearly
+        full.
+        """
         if self.next not in self.times:
             self._note_time()
         self._drop_old()
@@ -269,23 +276,23 @@ class Streams(Kind):
 
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
-        """The stream is at this version, or as `expected` says otherwise. It is deleted up to the version `deleted`."""
+        """Return True if the stream's version matches `expected`, and it has been deleted up to exactly version `deleted`."""
         return _fits(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
     def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
-        """The query `receipt` gives this digest."""
+        """Return True if the digest recorded for the append `id` equals `digest`. An unknown append has the digest 0."""
         return self._receipt(stream, id)[0] == digest
 
     @write(8)
     def append_events(self, changes: Changes, stream: Name, events: Events) -> None:
-        """Append events, whatever version the stream has."""
+        """Append events within a transaction, regardless of the stream's version."""
         before, appends = changes.get(stream, ((), []))
         changes[stream] = [*before, *events], appends
 
     @write(9)
     def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
-        """Remember the id of an append of this transaction. `last` is the id of its last event."""
+        """Record the id of an append within a transaction. `last` is the id of the append's last event."""
         changes.setdefault(stream, ((), []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
@@ -357,16 +364,17 @@ class Streams(Kind):
         limit_bytes: Uint = 256 * 1024,
     ) -> Reply:
         """
-        One page of a stream: the events between two versions, the oldest or the newest ones first.
+        Read one page of a stream's events between the versions `after` and `before`, either forwards or backwards.
 
-        Reply: version of the stream (0 if it has no event since its last delete), version up to which it is deleted, log
-        index of this moment, are there more, [event, ...]. See `StoredEvent.unpack`.
+        Reply with the stream's version (0 if it has had no events since it was last deleted), the version up to which
+        it is deleted, the current log index, whether more events follow, and the list of events (see
+        `StoredEvent.unpack`).
 
         Args:
-            limit_bytes: The first event comes even if it is larger.
+            limit_bytes: The maximum size of the page. The first event is returned even if it is larger.
 
         Raises:
-            RevisionCompacted: The first event of the page was dropped.
+            RevisionCompacted: The first event of the page has been dropped.
         """
         end, deleted = self._end(stream), self._deleted(stream)
         head = end.version if end.trail else 0, deleted, self.context.index
@@ -375,7 +383,7 @@ class Streams(Kind):
         after, last = max(after, deleted), min(end.version, before - 1)
         stop = last if is_backward else min(last, after + limit_events)
         while after < stop:
-            # Only from its last event is there a way through the page.
+            # Trails only point backwards, so a page has to be read starting from its last event.
             events, rest = self._back(self._at(end, stop), after, limit_events, limit_bytes)
             if is_backward and events:
                 return *head, rest.version > after, events
@@ -387,7 +395,7 @@ class Streams(Kind):
                     revision=after,
                     oldest=rest.version + 1,
                 )
-            stop = after + len(events)  # so many will fit, or fewer
+            stop = after + len(events)  # at most this many will fit
         return *head, False, []
 
     @read.waits_for
@@ -410,17 +418,20 @@ class Streams(Kind):
         is_whole: bool = False,
     ) -> Reply:
         """
-        The events of all streams after a position, in order. Reply: position to go on after, [event, ...].
+        Read the events of all streams after a position, in order. Reply with the position to resume after, and the
+        events.
 
-        There may be no event in the reply, and still a new position: so many were looked at. Deleted events are left out.
+        Deleted events are omitted. The position can advance even though the reply has no events, if all were filtered
+        out.
 
         Args:
-            after: 0 stands for the oldest event that is kept, unless `is_whole`.
-            category: Only events of streams whose name begins with it and "-", or is just it.
-            types: Only events of these types. None given: of all types.
+            after: The position to read after. Unless `is_whole` is true, 0 starts at the oldest retained event.
+            category: If given, include only streams whose name is `category`, or starts with `category` followed by
+                "-".
+            types: If not empty, include only events of these types.
 
         Raises:
-            RevisionCompacted: Events after this position were dropped, or it is lost.
+            RevisionCompacted: Events after this position have been dropped, or the position was lost in a restore.
         """
         after = max(after, self.context.quiet.position)
         position = self._following(after, is_whole)
@@ -447,7 +458,7 @@ class Streams(Kind):
 
     @query(90, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[stream, version, position of its last event], ...] sorted by name, are there more."""
+        """List streams by name. Reply with [stream, version, position of last event] rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
         rows: list[Any] = []
         for name, _ in self.streams.items(b"" if after is None else after + b"\0"):
@@ -459,7 +470,7 @@ class Streams(Kind):
 
     @query(91, KeyRole.READ_ONLY)
     def span(self) -> Reply:
-        """Reply: position of the oldest event that is kept, of the newest event, the arguments of `retain`, and the gaps."""
+        """Reply with the positions of the oldest and newest retained events, the arguments of `retain`, and the gaps."""
         return with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps
 
     @query(92, KeyRole.READ_ONLY)
@@ -473,12 +484,12 @@ class Streams(Kind):
         count: Uint,
     ) -> Reply:
         """
-        One page of all streams: the events between two positions, the oldest or the newest ones first. See `feed`.
+        Read one page of the events of all streams between two positions, forwards or backwards, filtered as in `feed`.
 
-        Reply: log index of this moment, `after` and `before` of the next page, [event, ...].
+        Reply with the current log index, the `after` and `before` for the next page, and the list of events.
 
         Args:
-            count: At most so many events are looked at.
+            count: The maximum number of events to examine.
         """
         gaps = self.gaps
         first, stop = self._following(after), min(without_gaps(gaps, before), self.next)
@@ -503,13 +514,16 @@ class Streams(Kind):
 
     @query(93, KeyRole.READ_ONLY)
     def receipt(self, stream: Name, id: Identity) -> Reply:
-        """Reply: digest of the append with this id, version and position of its last event. All 0: it is not remembered."""
+        """
+        Reply with the digest of the append `id` and its last event's version and position, or all zeros if it is
+        unknown.
+        """
         return self._receipt(stream, id)
 
     def _wanted(
         self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]
     ) -> list[bytes]:
-        """Filter the events from a position on."""
+        """Filter `events`, which start at `position`, by category and type, and remove those of deleted streams."""
         if category is not None or types:
             events = [event for event in events if _is_wanted(event, category, types)]
         if position > self.last_hidden:
@@ -527,7 +541,7 @@ class Streams(Kind):
         return visible
 
     def _following(self, after: int, is_whole: bool = False) -> int:
-        """The index in the files of the first event after this position. Raises as `feed` does."""
+        """Return the storage index of the first event after the position `after`. Errors are as for `feed`."""
         check_not_lost(self.gaps, "position", after)
         first, following = self._oldest, without_gaps(self.gaps, after) + 1
         if following < first and (after or is_whole):
@@ -543,15 +557,15 @@ class Streams(Kind):
 
     @property
     def _oldest(self) -> int:
-        """The oldest event that can be read here. While this state is being replaced, the older ones may be gone already."""
+        """The index of the oldest readable event. It can exceed `first` while a snapshot is replacing this state."""
         return max(self.first, self.context.events.first)
 
     def _is_kept(self, place: _Place) -> bool:
-        """Whether the event at this place is still there."""
+        """Return True if the event at `place` has not been dropped."""
         return place.version > 0 and place.position() >= self._oldest
 
     def _at(self, place: _Place, version: int) -> _Place:
-        """Go back to a version, or to the last one before which nothing is kept."""
+        """Follow the trail back from `place` to `version`, stopping early if the earlier events have been dropped."""
         while place.version > version:
             for level in reversed(range(len(place.trail) // 8)):
                 found = place.version - place.version % STRIDE**level
@@ -565,7 +579,7 @@ class Streams(Kind):
     def _back(
         self, place: _Place, after: int, limit_events: int, limit_bytes: int
     ) -> tuple[list[bytes], _Place]:
-        """The events from a place back to a version, without that one; and the place before them."""
+        """Read events backwards from `place` to just above version `after`. Return them and the place that precedes them."""
         events: list[bytes] = []
         size = 0
         while place.version > after and self._is_kept(place) and len(events) < limit_events:
@@ -600,25 +614,25 @@ class Streams(Kind):
             invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
 
     def _end(self, stream: bytes) -> _Place:
-        """The place of the last event that a stream has had. If that is deleted, it has no trail."""
+        """Return the place of a stream's last event. Its trail is empty if that event has been deleted."""
         record = self.streams.get(stream)
         if record is None:
             return _Place(self._deleted(stream), b"")
         return _Place(int.from_bytes(record[:8]), record[8:])
 
     def _version(self, stream: bytes) -> int:
-        """The version that writers expect: 0 if the stream has had no event since its last delete."""
+        """Return the stream's version as writers see it, which is 0 if it has had no events since it was last deleted."""
         return int.from_bytes((self.streams.get(stream) or b"")[:8])
 
     def _deleted(self, stream: bytes) -> int:
-        """The version up to which a stream is deleted."""
+        """Return the version up to which `stream` has been deleted, or 0 if it has never been deleted."""
         return int.from_bytes(self.deleted.get(stream) or b"")
 
     def _receipt(self, stream: bytes, id: bytes) -> tuple[int, ...]:
         return _RECEIPT.unpack(self.receipts.get(id + stream) or bytes(_RECEIPT.size))
 
     def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
-        """Remember an append, in place of the oldest one if there are `APPEND_IDS_MAX`."""
+        """Store an append's receipt, evicting the oldest if `APPEND_IDS_MAX` receipts are already stored."""
         slot = self.next_slot.to_bytes(4)
         self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
         if oldest := self.slots.get(slot):
@@ -627,7 +641,7 @@ class Streams(Kind):
         self.receipts.put(key, receipt)
 
     def _note_time(self) -> None:
-        """Note the time of the next position, unless the last note is recent."""
+        """Record the current time for the next position, unless a time was recorded within the last `step_ms`."""
         times, now_ms = self.times, self.context.now_ms
         if times and now_ms - next(reversed(times.values())) < self.step_ms:
             return
@@ -656,8 +670,10 @@ def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Ch
 
 def check_digest(known: int, digest: int) -> None:
     """
+    Check that an append with a known id repeats the original append.
+
     Raises:
-        UsageError: The append is no repetition of the known one with its id.
+        UsageError: The digests differ, so the id has been reused for different events.
     """
     if known != digest:
         raise UsageError(
@@ -679,7 +695,7 @@ def _check_version(version: int, expected: int) -> None:
 
 
 def _levels(version: int) -> int:
-    """How many positions of the trail lead to the event of this version."""
+    """Return the number of trail levels that point to the event with this version."""
     levels = 1
     while version % STRIDE**levels == 0:
         levels += 1
@@ -687,7 +703,7 @@ def _levels(version: int) -> int:
 
 
 def _before(event: bytes) -> _Place:
-    """The place before a stored event."""
+    """Return the place in the stream that immediately precedes a stored event."""
     _, version, *_, levels = _EVENT.unpack_from(event)
     return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
 

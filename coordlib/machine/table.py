@@ -1,11 +1,14 @@
-"""Ordered maps with keys of bytes, without long pauses. A *view* is a copy-on-write snapshot of one.
+"""
+Ordered maps with bytes keys that never cause long pauses. A *view* is a copy-on-write snapshot of such a table.
 
-The keys are in small dicts, the leaves: each has a range of them. So sorting, copying and freeing a leaf takes little time, and
-long work on a whole table is done leaf by leaf. The garbage collector does not track dicts of bytes.
+The keys are divided by range among small dicts, called leaves. Sorting, copying or freeing a leaf is quick, and lengthy
+work on a whole table is done one leaf at a time. The garbage collector does not track dicts that contain only bytes.
 
-A view keeps the list of leaves that the table had. The table copies a leaf before its first change after a view was opened.
+A view keeps the list of leaves that the table had when the view was opened. The table then copies each leaf before
+changing it for the first time.
 
-How keys are spread depends on history, which a member that was restored from a snapshot does not share. So it is never shown.
+The division into leaves depends on past operations, so it differs on a member that was restored from a snapshot. For
+that reason it is never exposed.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ CHUNK_BYTES = 32 * 1024
 
 class Reclaimer:
     """
-    Frees the leaves that tables and views no longer need, a few at a time.
+    A backlog of leaves that tables and views no longer need, which is freed a few leaves at a time.
 
-    The node calls `free` in quiet moments. If the backlog grows beyond 65,536 leaves, `add` frees the surplus at once.
+    The node calls `free` when it is idle. If the backlog exceeds 65,536 leaves, `add` frees the surplus immediately.
     """
 
     __slots__ = ("_leaves",)
@@ -38,13 +41,13 @@ class Reclaimer:
         self._leaves: list[Any] = []
 
     def add(self, leaves: Sequence[Any]) -> None:
-        """Take leaves, or other small collections. Some may still be in use. Takes microseconds, whatever they hold."""
+        """Queue leaves or other small collections to be freed later. Some of them may still be in use elsewhere."""
         self._leaves += leaves
         if len(self._leaves) > _BACKLOG_LEAVES_MAX:
             del self._leaves[: len(self._leaves) - _BACKLOG_LEAVES_MAX]
 
     def free(self, count: int) -> bool:
-        """Free at most `count` leaves, at least one. True if more are left."""
+        """Free up to `count` leaves, and always at least one. Return True if more remain."""
         del self._leaves[-max(1, count) :]
         return bool(self._leaves)
 
@@ -54,11 +57,11 @@ class Reclaimer:
 
 class Space:
     """
-    What the tables of one state share.
+    The resources that are shared by all the tables of one state.
 
     Attributes:
-        reclaimer: Takes the leaves that they no longer need.
-        size_bytes: Of all `BytesTable`s together.
+        reclaimer: The reclaimer that frees the tables' discarded leaves.
+        size_bytes: The total size of all `BytesTable`s.
     """
 
     def __init__(self, reclaimer: Reclaimer) -> None:
@@ -67,18 +70,18 @@ class Space:
 
 
 class _Leaves(Generic[V]):
-    """What tables and views have in common: the leaves, the bounds between them, and reading."""
+    """The base class of tables and views, which holds the leaves and the bounds between them, and implements reading."""
 
     __slots__ = ("_index",)
 
     def __init__(self, bounds: list[bytes], leaves: list[dict[bytes, V]]) -> None:
-        # Leaf n has the keys with bounds[n - 1] <= key < bounds[n].
-        # Invariant: these lists never change their lengths. New leaves come with new lists, in one assignment, and the leaves
-        # that they replace stay as they are. So a reader in another thread misses no key that is there throughout.
+        # Leaf n holds the keys with bounds[n - 1] <= key < bounds[n]. Invariant: these lists never change length. A
+        # split or merge installs new lists in a single assignment and leaves the replaced leaves intact, so a reader in
+        # another thread never misses a key that is present throughout.
         self._index = bounds, leaves
 
     def get(self, key: bytes) -> V | None:
-        """The value of `key`, None if it is not there. Other threads may call this while the table changes."""
+        """Return the value of `key`, or None if it is absent. Other threads may call this while the table is changing."""
         bounds, leaves = self._index
         return leaves[bisect_right(bounds, key)].get(key)
 
@@ -86,7 +89,7 @@ class _Leaves(Generic[V]):
         return self.get(key) is not None
 
     def items(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, V]]:
-        """Yield keys and values in order, with start <= key < stop. A table must not change meanwhile: open a view."""
+        """Yield the items with start <= key < stop in key order. If the table may change during iteration, use a view."""
         bounds, leaves = self._index
         last = len(bounds) if stop is None else bisect_left(bounds, stop)
         for leaf in leaves[bisect_right(bounds, start) : last + 1]:
@@ -98,36 +101,36 @@ class _Leaves(Generic[V]):
 
 class Table(_Leaves[V]):
     """
-    An ordered map. A value may be changed in place after a call of `touch`.
+    An ordered map with copy-on-write views. Call `touch` before modifying a value in place.
 
     Args:
-        space: Shared with other tables.
-        freeze: Makes the bytes that views show of a value. None: the values are bytes.
+        space: The `Space` that this table shares with the other tables of the state.
+        freeze: A function that serialises a value for views, or None if the values are already bytes.
     """
 
     __slots__ = ("_count", "_owned", "_space", "freeze", "views")
 
-    KEYS_MAX: ClassVar = 32  # of a leaf: its values are frozen together
+    KEYS_MAX: ClassVar = 32  # per leaf, because a leaf's values are frozen together
 
     def __init__(self, space: Space, freeze: Callable[[V], bytes] | None) -> None:
         super().__init__([], [{}])
         self.freeze = freeze
         self._count = 0
         self._space = space
-        self._owned: set[int] = set()  # ids of the leaves that are in no open view
+        self._owned: set[int] = set()  # ids of the leaves that are not shared with any open view
         self.views: tuple[TableView, ...] = ()
 
     def __len__(self) -> int:
         return self._count
 
     def put(self, key: bytes, value: V) -> None:
-        """Set `key`."""
+        """Set `key` to `value`, replacing any existing value."""
         leaf = self._leaf_for(key)
         self._count += key not in leaf
         leaf[key] = value
 
     def delete(self, key: bytes) -> V | None:
-        """Remove `key` and return its value; None if it was not there."""
+        """Remove `key` and return its value, or None if it was absent."""
         bounds, leaves = self._index
         number = bisect_right(bounds, key)
         if key not in leaves[number]:
@@ -140,17 +143,20 @@ class Table(_Leaves[V]):
         return old
 
     def touch(self, key: bytes) -> None:
-        """Announce that the value of `key` is about to be changed in place."""
+        """Prepare for the value of `key` to be modified in place, so that open views keep the old value."""
         self._own(bisect_right(self._index[0], key))
 
     def clear(self) -> None:
-        """Empty the table, in the same time whatever it holds. Open views keep showing all of it."""
+        """Remove all items without freeing them immediately. Open views are not affected."""
         self._space.reclaimer.add(self._index[1])
         self._index = [], [{}]
         self._count = 0
 
     def view(self) -> TableView:
-        """Open a view of the table as it is now. Takes microseconds, at a million keys as well. To be closed."""
+        """
+        Open a view of the current content, which the caller must close. This takes microseconds even with a million
+        keys.
+        """
         bounds, leaves = self._index
         view = TableView(self, bounds, leaves.copy())
         self.views = (*self.views, view)
@@ -158,7 +164,7 @@ class Table(_Leaves[V]):
         return view
 
     def _leaf_for(self, key: bytes) -> dict[bytes, V]:
-        """The leaf in which `key` may be set."""
+        """Return the writable leaf in which `key` belongs, first splitting it if it is full."""
         bounds, leaves = self._index
         number = bisect_right(bounds, key)
         leaf = self._own(number) if self.views else leaves[number]
@@ -171,7 +177,7 @@ class Table(_Leaves[V]):
         return halves[key >= keys[middle]]
 
     def _own(self, number: int) -> dict[bytes, V]:
-        """A leaf, to be changed. An open view keeps the present one, and the table gets a copy."""
+        """Return leaf `number` for modification, first copying it if it is shared with an open view."""
         leaves = self._index[1]
         leaf: dict[bytes, Any] = leaves[number]
         if not self.views or id(leaf) in self._owned:
@@ -186,7 +192,7 @@ class Table(_Leaves[V]):
         return copy
 
     def _join(self, number: int) -> None:
-        """Join a leaf that has become small with its neighbour, if one leaf can hold both."""
+        """Merge a leaf that has become small with a neighbour, if their items fit into a single leaf."""
         leaves = self._index[1]
         for left in (number - 1, number):
             if 0 <= left < len(leaves) - 1 and len(leaves[left]) + len(leaves[left + 1]) <= self.KEYS_MAX:
@@ -194,7 +200,7 @@ class Table(_Leaves[V]):
                 break
 
     def _replace(self, first: int, end: int, new: list[dict[bytes, V]], new_bounds: list[bytes]) -> None:
-        """Put `new` leaves, and the bounds between them, in the place of those from `first` to `end`."""
+        """Replace the leaves from `first` up to `end` with the `new` leaves, which are separated by `new_bounds`."""
         bounds, leaves = self._index
         self._index = (
             [*bounds[:first], *new_bounds, *bounds[end - 1 :]],
@@ -205,11 +211,11 @@ class Table(_Leaves[V]):
 
 
 class BytesTable(Table[bytes]):
-    """A table of bytes, which knows its size: keys, values, and `ENTRY_OVERHEAD_BYTES` for each key."""
+    """A table of bytes values that tracks its total size, counting keys, values and `ENTRY_OVERHEAD_BYTES` per key."""
 
     __slots__ = ("size_bytes",)
 
-    KEYS_MAX = 682  # as many as a dict of 1,024 slots holds. Its halves fit into 512
+    KEYS_MAX = 682  # the capacity of a dict with 1,024 slots; each half fits into 512
 
     def __init__(self, space: Space) -> None:
         super().__init__(space, None)
@@ -244,7 +250,7 @@ class BytesTable(Table[bytes]):
         self.size_bytes = 0
 
     def _hold(self, key: bytes, old: bytes) -> None:
-        """Note that only views still need this value."""
+        """Add the size of a replaced value to the `held_bytes` of each view that still refers to it."""
         for view in self.views:
             if view.get(key) is old:
                 view.held_bytes += len(old)
@@ -252,10 +258,10 @@ class BytesTable(Table[bytes]):
 
 class TableView(_Leaves[Any]):
     """
-    A table as it was when the view was opened, by `Table.view`.
+    A read-only view of a table as it was when `Table.view` was called.
 
     Attributes:
-        held_bytes: Memory that would be free without this view, or without several: the table has changed since.
+        held_bytes: The memory that this view, possibly with others, keeps alive because the table has since changed.
     """
 
     __slots__ = ("_table", "held_bytes")
@@ -269,7 +275,7 @@ class TableView(_Leaves[Any]):
         return sum(map(len, self._index[1]))
 
     def items(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield keys and values as bytes, in order, with start <= key < stop. The table may change meanwhile."""
+        """Yield the items with start <= key < stop as bytes, in key order. The table may change during iteration."""
         found = super().items(start, stop)
         freeze = self._table.freeze
         if freeze is None:
@@ -277,7 +283,7 @@ class TableView(_Leaves[Any]):
         return ((key, value if type(value) is bytes else freeze(value)) for key, value in found)
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """Yield [key, value, key, value, ...] in order, in lists that end with the first item to reach `CHUNK_BYTES`."""
+        """Yield the items in order as lists of [key, value, ...], starting a new list once one reaches `CHUNK_BYTES`."""
         chunk: list[bytes] = []
         size = 0
         for key, value in self.items():
@@ -290,7 +296,7 @@ class TableView(_Leaves[Any]):
             yield chunk
 
     def to_table(self) -> BytesTable:
-        """A table that begins with these items, and that may be changed while the view is open. Takes microseconds."""
+        """Return a modifiable copy-on-write table with this view's items. The view must stay open while the table is used."""
         bounds, leaves = self._index
         table = BytesTable(Space(self._table._space.reclaimer))
         table._index = bounds, leaves.copy()
@@ -299,7 +305,7 @@ class TableView(_Leaves[Any]):
         return table
 
     def close(self) -> None:
-        """Give everything to the reclaimer. The view is empty now. Idempotent."""
+        """Close the view and hand its leaves to the reclaimer, leaving it empty. It is safe to call this more than once."""
         table = self._table
         if self in table.views:
             table.views = tuple([view for view in table.views if view is not self])

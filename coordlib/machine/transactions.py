@@ -1,26 +1,29 @@
-"""The decisions of transactions: one outcome for each, for ever, given by the first command that decides.
+"""
+Transaction decisions. Each transaction has one permanent outcome, which is set by the first command that decides it.
 
-A transaction is known by its *gtid*: 16 bytes, mint time in ms (6; an estimate of transaction time), the initiator's
-session (8), a counter (2). So the order of bytes is the order of minting. `decide` commits it if everything that it depends
-on still holds, and else aborts it. `resolve` aborts it if nothing was decided. A later command gets the outcome of the first.
+A transaction is identified by its 16-byte *gtid*, which consists of the mint time in ms (6 bytes; an estimate of
+transaction time), the initiator's session (8) and a counter (2). Gtids therefore sort in the order in which they were
+minted. `decide` commits a transaction if everything that it depends on still holds, and aborts it otherwise. `resolve`
+aborts it if it is still undecided. Any later command receives the outcome of the first.
 
-*Transaction time* is elapsed time plus an offset that only grows. No wall clock moves it. The offset lets a shard catch up
-with the others, and a restored cluster pass its original.
+*Transaction time* is the elapsed time plus an offset that only grows, and is unaffected by wall clocks. The offset lets
+a shard catch up with the others, and lets a restored cluster overtake its original.
 
 Invariants:
 
-- A gtid has one outcome. It is recorded, or follows from three times that never go back: transaction time, the *horizon* and
-  the *close*.
-- Nothing is committed later than `tx_lifetime_ms` after it was minted. So a gtid without a record that is older, or was
-  minted before the close, was never committed and never will be.
-- That holds for gtids minted at the horizon or later. Records of older commits have been dropped: nothing may be concluded
-  from their absence.
-- The record of a committed transaction is never dropped while a participant has not carried it out.
+- A gtid has exactly one outcome. It is either recorded, or implied by three times that never go backwards: transaction
+  time, the *horizon* and the *close*.
+- Nothing is committed more than `tx_lifetime_ms` after it was minted. An unrecorded gtid that is older than that, or
+  was minted before the close, was therefore never committed and never will be.
+- The previous rule applies only to gtids minted at or after the horizon. Records of older commits have been dropped, so
+  nothing can be concluded from their absence.
+- The record of a committed transaction is never dropped until every participant has carried out the decision.
 
-Everything is bounded. When there are too many records, the oldest are dropped, and the horizon (for commits) or the close
-(for aborts) moves forward. Outcomes with pending participants are in a table, all others are packed in ledgers.
+Storage is bounded. When there are too many records, the oldest are dropped, and the horizon (for commits) or the close
+(for aborts) moves forward. Outcomes with pending participants are kept in a table, and all others are packed into
+ledgers.
 
-What a transaction reads and writes belongs to other kinds. They declare conditions and writes.
+The data that a transaction reads and writes belongs to other kinds, which declare their own conditions and writes.
 """
 
 from collections.abc import Sequence
@@ -60,36 +63,34 @@ GTID_BYTES = 16
 NO_DEADLINE = UINT_MAX
 
 HEURISTICS_MAX = 1000
-"""The newest ones are kept. Disk: never changed, logs are replayed with it."""
+"""The number of heuristic outcomes to keep, newest first. Disk: must never change, because log replay depends on it."""
 
 LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
-"""How far `catch_up` can put transaction time ahead of the date. Gtids and deadlines must always fit into 48 bits."""
+"""The furthest that `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits."""
 
-_DROPPED_MAX = 8  # records for each command, of either kind: more than one command can add
+_DROPPED_MAX = 8  # records of each kind dropped per command, which is more than a command can add
 _ROWS_MAX = 1000
-_RECORD_BYTES = 32  # of an outcome's record, beside its participants; at least that much
+_RECORD_BYTES = 32  # an upper bound on the size of an outcome's record, excluding participants
 _PAGE_BYTES_MAX = 256 * 1024
 
 
 class TxStatus(IntEnum):
-    """The outcome of a transaction, as a number in replies. The last three are for ever."""
+    """The status of a transaction, as the number used in replies. Every status except `NONE` is final."""
 
-    NONE = 0  # not decided: it may still be either
+    NONE = 0  # undecided: it may still commit or abort
     COMMITTED = 1
     ABORTED = 2
-    UNKNOWN = 3  # too long ago to know: nothing may be concluded
+    UNKNOWN = 3  # too old for a record to exist, so nothing can be concluded
 
 
 class _Outcome(NamedTuple):
-    """
-    What was decided. Disk: the order of fields is part of the snapshot format.
-    """
+    """The decision on one transaction. Disk: the order of the fields is part of the snapshot format."""
 
     status: int
     reason: str
-    revision: int  # log index of the command that decided; 0: nothing is recorded
-    branch: int = 0  # of a committed one: 0: `writes` were made, 1: `otherwise`
-    failed: int = -1  # place of the condition that failed
+    revision: int  # the log index of the deciding command, or 0 if there is no record
+    branch: int = 0  # for a commit, 0 if `writes` were applied and 1 if `otherwise` was
+    failed: int = -1  # the index of the condition that failed
     pending: Sequence[Any] = ()  # [resource, node, branch] of participants that have not carried it out
 
     def reply(self) -> Reply:
@@ -119,7 +120,7 @@ Writes: TypeAlias = Annotated[Sequence[WritePart], "tx_writes_max"]
 
 
 class Transactions(Kind):
-    """All outcomes that are remembered, and the heuristics."""
+    """The replicated record of transaction outcomes, including the heuristic outcomes of individual branches."""
 
     FIELDS = ("close_ms", "horizon_ms", "offset_ms")
     TABLES = ("outcomes", "heuristics", "finished", "aborted")
@@ -132,7 +133,7 @@ class Transactions(Kind):
         self.heuristics = BytesTable(context)  # gtid and branch -> outcome, person, date, index
         self.offset_ms = 0  # transaction time minus elapsed time
         self.horizon_ms = 0  # records of commits that were minted before it may have been dropped
-        self.close_ms = 0  # a gtid that was minted before it and has no record is not committed any more
+        self.close_ms = 0  # an unrecorded gtid minted before this time can no longer commit
         self._noted: dict[bytes, int] = {}  # derived: key of a heuristic -> log index
         self._pending: dict[bytes, None] = {}  # derived: gtids in `outcomes`
 
@@ -155,20 +156,27 @@ class Transactions(Kind):
         otherwise: Writes | None = None,
     ) -> Reply:
         """
-        Decide a transaction: all of it or nothing. Reply: `TxStatus`, reason, revision, branch, failed condition.
+        Commit or abort a transaction atomically.
 
-        Committed: all guards and conditions hold, and `writes` are made (branch 0). Or a condition failed, and `otherwise`
-        are made (branch 1). Participants are pending until they are forgotten. Of several writes to one key the last counts.
-        Aborted: nothing is changed. The reason is "deadline", "lock-lost", "conflict", "quota" or "resolved".
-        Unknown ("horizon"): it was minted too long ago to say whether it was committed. Nothing is changed.
+        Reply with the `TxStatus`, the reason, the revision, the branch, and the index of the failed condition.
 
-        Sent again, in whatever session, it has the same reply. An empty gtid stands for a batch without participants. Only
-        the reply of its request is remembered.
+        If all guards and conditions hold, the transaction commits and `writes` are applied (branch 0). If a condition
+        fails and `otherwise` is given, it commits with those writes instead (branch 1). The last write to a key wins,
+        and participants remain pending until they are passed to `forget`.
+
+        An aborted transaction changes nothing, and its reason is "deadline", "lock-lost", "conflict", "quota" or
+        "resolved". If the gtid is too old to tell whether it committed, nothing changes and the status is unknown, with
+        the reason "horizon".
+
+        Repeating the command from any session produces the same reply. An empty gtid denotes a batch without
+        participants, for which only the reply to the request is remembered.
 
         Args:
-            deadline_ms: In transaction time. A transaction has at most `tx_lifetime_ms` since it was minted, whatever it says.
-            participants: (resource, node, branch) of those that have prepared.
-            guards: (lock, token): the lock's holder must have this token. A commit pins these locks, as `pin` does.
+            deadline_ms: The deadline in transaction time. A transaction never commits more than `tx_lifetime_ms` after
+                it was minted, whatever its deadline.
+            participants: The (resource, node, branch) of each participant that has prepared.
+            guards: (lock, token) pairs, each of which must identify a current holder. A commit pins these locks, as
+                `pin` does.
 
         Raises:
             ConditionFailed: The gtid was minted too far ahead of transaction time. Nothing was decided.
@@ -195,7 +203,7 @@ class Transactions(Kind):
             changes = self._changes(writes, participants)
         except QuotaExceeded:
             return self._abort(gtid, "quota", failed).reply()
-        # Nothing has been changed above this line, and nothing below it can be refused.
+        # Nothing has been changed above this line, and nothing below it can fail.
         if guards and participants:
             self.context.pin(guards, gtid, participants)
         for kind, changes_of_kind in changes.items():
@@ -227,12 +235,12 @@ class Transactions(Kind):
     @command(65, KeyRole.CLIENT)
     def resolve(self, gtid: Identity) -> Reply:
         """
-        Return the outcome of a transaction. If nothing was decided, it is aborted now, for ever.
+        Determine a transaction's outcome, aborting it permanently if it is still undecided.
 
-        Reply: `TxStatus`, never NONE; reason; revision.
+        Reply with the `TxStatus` (never NONE), the reason and the revision.
 
         Raises:
-            ConditionFailed: As of `decide`.
+            ConditionFailed: The gtid was minted too far ahead of transaction time.
         """
         outcome = self._known(gtid)
         if outcome is None:
@@ -242,9 +250,10 @@ class Transactions(Kind):
     @command(69, KeyRole.CLIENT)
     def pin(self, gtid: Identity, participants: Participants, guards: Guards) -> Reply:
         """
-        Let these locks not pass on until these prepared branches are forgotten, whatever the outcome is.
+        Prevent the guarded locks from being granted to others until the given prepared branches are passed to `forget`.
 
-        It is for locks that `decide` cannot have as guards: another shard or a database decides, or a service holds them.
+        This applies whatever the outcome. It is for locks that cannot be passed to `decide` as guards, because another
+        shard or a database makes the decision, or because a service holds them.
 
         Raises:
             StaleGrant: A guard does not hold. Nothing was changed.
@@ -257,7 +266,10 @@ class Transactions(Kind):
 
     @command(66, KeyRole.CLIENT)
     def forget(self, branches: Annotated[Sequence[tuple[Identity, Branch]], "tx_writes_max"]) -> Reply:
-        """Record that branches (gtid, branch) have carried out the decision. Reply: how many were pending."""
+        """
+        Record that the given (gtid, branch) pairs have carried out their decisions, and reply with how many were
+        pending.
+        """
         count = sum([self._clear(gtid, branch) for gtid, branch in branches])
         self._tidy()
         return (count,)
@@ -265,9 +277,10 @@ class Transactions(Kind):
     @command(67, KeyRole.CLIENT)
     def heuristic(self, gtid: Identity, branch: Branch, outcome: Text, person: Text) -> Reply:
         """
-        Record that a branch came to an outcome of its own. It is kept for people to see, and no longer pending.
+        Record that a branch was completed independently of the decision, and reply with whether it was pending.
 
-        An empty outcome removes the record: somebody has dealt with it. Reply: was the branch pending.
+        The branch stops being pending, and the record is kept for operators to inspect. An empty `outcome` removes the
+        record once the problem has been dealt with.
         """
         key = gtid + branch
         if not outcome:
@@ -285,12 +298,13 @@ class Transactions(Kind):
     @command(68, KeyRole.MEMBER)
     def skip(self, horizon_ms: Time) -> Reply:
         """
-        After a restore from a backup: conclude nothing about gtids without a record that were minted before the horizon.
+        Raise the horizon after a restore, so that the outcome of any earlier unrecorded gtid is reported as unknown.
 
-        Records stay. Reply: present horizon in ms, was it raised.
+        Existing records are kept. Reply with the resulting horizon in ms and whether it was raised.
 
         Raises:
-            UsageError: The horizon is so far ahead of transaction time that no transaction could begin for long.
+            UsageError: The horizon is so far ahead of transaction time that it would block new transactions for too
+                long.
         """
         now_ms, lifetime_ms = self.now_ms, self.context.limits.tx_lifetime_ms
         if horizon_ms > now_ms + 2 * lifetime_ms:
@@ -305,12 +319,13 @@ class Transactions(Kind):
     @command(70, KeyRole.CLIENT)
     def catch_up(self, time_ms: Time) -> Reply:
         """
-        Move transaction time forward to this time, but no further than `LEAD_MS_MAX` ahead of the date.
+        Advance transaction time to `time_ms`, but to no more than `LEAD_MS_MAX` ahead of the date.
 
-        A time just beyond that limit is not refused: it may be that of another shard, whose date differs a little.
+        A time slightly beyond that limit is accepted, because it may come from another shard whose date differs a
+        little.
 
         Raises:
-            UsageError: The time is so far ahead that it cannot be that of any shard.
+            UsageError: The time is too far ahead to have come from any shard.
         """
         date_ms = self.context.date_ms
         if time_ms > max(self.now_ms, date_ms + 2 * LEAD_MS_MAX):
@@ -322,7 +337,7 @@ class Transactions(Kind):
         return ()
 
     def advance(self, time_ms: int) -> None:
-        """Move transaction time forward to this time, unless it is later already."""
+        """Advance transaction time to `time_ms`, unless it is already later than that."""
         self.offset_ms += max(0, time_ms - self.now_ms)
 
     # --- queries ------------------------------------------------------------------------------------------
@@ -330,9 +345,9 @@ class Transactions(Kind):
     @query(68, KeyRole.READ_ONLY)
     def read(self, conditions: Conditions = (), question: QueryPart | None = None) -> Reply:
         """
-        Read for a transaction: any query, and whether everything that it has read before still holds.
+        Run a query on behalf of a transaction, and check that the transaction's earlier reads are still valid.
 
-        Reply: failed condition or -1, log index of this moment, and then the results of the query.
+        Reply with the index of the first failed condition (or -1), the current log index, and then the query's results.
         """
         results: Reply = ()
         if question is not None:
@@ -344,10 +359,10 @@ class Transactions(Kind):
     @query(69, KeyRole.READ_ONLY)
     def clock(self) -> Reply:
         """
-        Reply: transaction time in ms, longest life of a transaction in ms, horizon in ms.
+        Reply with the transaction time, the maximum lifetime of a transaction and the horizon, all in ms.
 
-        The leader replies with the time that it would log now, any other member with that of the last entry. Gtids
-        are minted at the later of that and the horizon: nothing that is minted before the horizon is decided.
+        The leader reports the time that it would log now, and other members report the time of the last entry. Gtids
+        are minted at the later of that time and the horizon, because a gtid minted before the horizon is never decided.
         """
         context = self.context
         now_ms = context.now_ms
@@ -358,8 +373,11 @@ class Transactions(Kind):
     @query(64, KeyRole.READ_ONLY)
     def state(self, gtid: Identity) -> Reply:
         """
-        Reply: `TxStatus`, reason, revision, is the initiator's session alive, transaction time in ms, pending participants as
-        [[resource, node, branch], ...], heuristics as [[branch, outcome, person, date in ms], ...].
+        Describe a transaction without deciding it.
+
+        Reply with the `TxStatus`, the reason, the revision, whether the initiator's session is alive, the transaction
+        time in ms, the pending participants as [resource, node, branch] rows, and the heuristic outcomes as [branch,
+        outcome, person, date in ms] rows.
         """
         outcome = self._remembered(gtid) or _Outcome(TxStatus.NONE.value, "", 0)
         notes = [
@@ -371,7 +389,7 @@ class Transactions(Kind):
 
     @query(70, KeyRole.READ_ONLY)
     def is_alive(self, session: Uint) -> Reply:
-        """Reply: whether the session is still open."""
+        """Reply with whether the session is still open."""
         return (self.context.is_alive(session),)
 
     @query(65, KeyRole.READ_ONLY)
@@ -379,9 +397,9 @@ class Transactions(Kind):
         self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False
     ) -> Reply:
         """
-        Reply: [[gtid, `TxStatus`, reason, revision, pending participants], ...] sorted by gtid, are there more.
+        List recorded transactions in gtid order. A page may contain fewer than `limit` rows.
 
-        A page may be shorter than `limit`.
+        Reply with [gtid, `TxStatus`, reason, revision, pending participants] rows, and whether more follow.
         """
         limit = max(1, min(limit, _ROWS_MAX))
         gtids = nsmallest(limit + 1, [gtid for gtid in self._pending if after is None or gtid > after])
@@ -401,7 +419,10 @@ class Transactions(Kind):
 
     @query(66, KeyRole.READ_ONLY)
     def heuristics_listing(self, after: tuple[Identity, Branch] | None = None, limit: Uint = 1000) -> Reply:
-        """Reply: [[gtid, branch, outcome, person, date in ms], ...] sorted by gtid and branch, are there more."""
+        """
+        List heuristic outcomes in order. Reply with [gtid, branch, outcome, person, date in ms] rows, and whether more
+        follow.
+        """
         limit = max(1, min(limit, _ROWS_MAX))
         keys = sorted([key for key in self._noted if after is None or key > after[0] + after[1]])
         rows = [
@@ -428,7 +449,7 @@ class Transactions(Kind):
             "tx_pending": len(self._pending),
             "tx_pending_since_ms": min(
                 map(_mint_ms, self._pending), default=0
-            ),  # in transaction time; 0: nothing is
+            ),  # in transaction time, or 0 if none is pending
             "tx_aborted": len(self.aborted),
             "tx_heuristics": len(self.heuristics),
             "tx_horizon_ms": self.horizon_ms,
@@ -454,7 +475,7 @@ class Transactions(Kind):
     # --- what a decision depends on -----------------------------------------------------------------------
 
     def _failed_condition(self, conditions: Conditions) -> int:
-        """The place of the first condition that does not hold, -1 if all do."""
+        """Return the index of the first condition that does not hold, or -1 if they all hold."""
         kinds = self.context.kinds
         for place, (number, *args) in enumerate(conditions):
             condition = CONDITIONS[number]
@@ -464,10 +485,10 @@ class Transactions(Kind):
 
     def _changes(self, writes: Writes, participants: Participants) -> dict[Kind, Any]:
         """
-        What the writes change, for each kind. Changes nothing yet.
+        Collect the changes that `writes` would make to each kind of state, without applying them.
 
         Raises:
-            QuotaExceeded: All of it, with the record of the outcome, does not fit into the state.
+            QuotaExceeded: The changes and the outcome's record would exceed a limit.
         """
         context = self.context
         changes: dict[Kind, Any] = {}
@@ -498,7 +519,7 @@ class Transactions(Kind):
         return None
 
     def _remembered(self, gtid: bytes) -> _Outcome | None:
-        """The outcome that is recorded, or follows from the times. None: not decided."""
+        """Return a transaction's outcome, whether recorded or implied by its age, or None if it is still undecided."""
         outcome = self._recorded(gtid)
         if outcome is not None:
             return outcome
@@ -510,11 +531,15 @@ class Transactions(Kind):
         return None
 
     def _known(self, gtid: bytes) -> _Outcome | None:
-        """The same, but refused if nothing may be decided yet."""
+        """
+        Return a transaction's outcome like `_remembered`, but raise ConditionFailed if its gtid is too far in the
+        future.
+        """
         outcome = self._remembered(gtid)
         now_ms = self.now_ms
         if outcome is None and _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
-            # A record of it would have to be kept until its time has come: any number of them, for any time.
+            # Its record would have to be kept until its mint time, so the number and age of such records would be
+            # unbounded.
             raise ConditionFailed(
                 f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is decided "
                 "yet. Gtids must be minted with the time of this cluster",
@@ -544,7 +569,7 @@ class Transactions(Kind):
             self.finished.insert(gtid, Line(outcome.branch, outcome.revision, outcome.failed))
 
     def _clear(self, gtid: bytes, branch: bytes) -> bool:
-        """Note that a branch has carried out the decision. Returns whether it was pending."""
+        """Record that a branch has carried out the decision, and return True if it was pending."""
         self.context.unpin(gtid, branch)
         if gtid not in self._pending:
             return False
@@ -559,7 +584,7 @@ class Transactions(Kind):
         return True
 
     def _tidy(self) -> None:
-        """Drop a few records that are no longer needed, or too many; the oldest first."""
+        """Drop a few of the oldest outcome records, if they have expired or there are too many."""
         limits, now_ms = self.context.limits, self.now_ms
         for _ in range(_DROPPED_MAX):
             gtid = self.aborted.first()
@@ -577,7 +602,8 @@ class Transactions(Kind):
                 break
             mint_ms = _mint_ms(gtid)
             is_due = now_ms > mint_ms + limits.tx_lifetime_ms + limits.tx_retention_ms
-            # Pending ones have a limit of their own: many of them must not bring the horizon up to now.
+            # Pending commits have their own limit, so that a large number of them cannot push the horizon up to the
+            # present.
             if not is_due and len(self.finished) <= limits.tx_finished_max:
                 break
             self.horizon_ms = max(self.horizon_ms, mint_ms + 1)

@@ -1,4 +1,4 @@
-"""Tests for applications that use coordlib: a simulated cluster in one thread, with virtual time, repeatable by a seed."""
+"""Tools for testing applications that use coordlib, including a deterministic, single-threaded cluster simulation."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -27,7 +27,7 @@ __all__ = [
     "stored",
 ]
 
-# Imported on first use: pytest imports this package for the plugin at each start.
+# These names are imported lazily, because pytest imports this package on every run in order to load the plugin.
 _MODULES = {
     "aggregates": "given stored",
     "simulation.application": "Application Simulation SimulationFailed Summary simulate",

@@ -1,4 +1,4 @@
-"""Tests of aggregates, without a cluster: given some events, when this is done, then these events follow."""
+"""Helpers for testing aggregates in the given/when/then style, without a cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,12 @@ A = TypeVar("A", bound=Aggregate)
 
 def stored(type: str, fields: Mapping[str, Any], *, schema: int = 1) -> NewEvent:
     """
-    An event as an earlier version of the program has stored it. For `given`.
+    Build an event in the form in which an earlier version of your program stored it, for use with `given`.
+
+    Args:
+        type: The name of the event type.
+        fields: The event's stored fields.
+        schema: The version of the schema that the fields follow.
 
     .. versionadded:: 0.1
     """
@@ -26,16 +31,18 @@ def stored(type: str, fields: Mapping[str, Any], *, schema: int = 1) -> NewEvent
 
 class given(Generic[A]):
     """
-    An aggregate after some events::
+    A test of an aggregate, which starts from the state that a sequence of past events produces.
+
+    For example, to check that a withdrawal records the right event::
 
         given(Account, Account.deposited(100)).when(lambda account: account.withdraw(30)).then(Account.withdrawn(30))
 
     Args:
-        kind: The class of the aggregate.
-        events: The oldest first, as objects or from `stored`.
+        kind: The aggregate's class.
+        events: The past events, oldest first. Each is an event object or a result of `stored`.
 
     Attributes:
-        aggregate: In its present state.
+        aggregate: The aggregate in its current state.
 
     .. versionadded:: 0.1
     """
@@ -47,24 +54,25 @@ class given(Generic[A]):
         self.aggregate = replay(kind(), self._events)
 
     def when(self, command: Callable[[A], object]) -> Self:
-        """Call `command` with the aggregate. Its exceptions are raised: expect them with `pytest.raises`."""
+        """Call `command` with the aggregate. Any exception propagates, so you can check for it with `pytest.raises`."""
         command(self.aggregate)
         return self
 
     def then(self, *events: Any) -> Self:
         """
-        Expect that just these events have followed since `given`.
+        Assert that the aggregate has recorded exactly these new events since `given`.
 
         Raises:
-            AssertionError: There were others; or the same events would lead to another state when they are loaded.
-            UsageError: A field of the aggregate has another type than it declares, so there can be no snapshot.
+            AssertionError: Different events were recorded, or replaying the events does not reproduce the aggregate's
+                state.
+            UsageError: A field of the aggregate does not have its declared type, so a snapshot could not be saved.
         """
         aggregate, kind = self.aggregate, type(self.aggregate)
         followed = [methods_of(kind)[event.type].type.decode(event) for event in aggregate._caused]
-        assert followed == list(events), f"these events have followed: {followed}"
+        assert followed == list(events), f"the aggregate recorded different events: {followed}"
         codec_for(kind).encode(aggregate)
         loaded = replay(kind(), self._events + aggregate._caused)
         assert loaded == aggregate, (
-            f"it is {aggregate} now, and would be loaded as {loaded}: only events may change it"
+            f"the aggregate is {aggregate}, but would be loaded as {loaded}: only events may change it"
         )
         return self

@@ -1,4 +1,5 @@
-"""Real database servers for tests. They run from installed binaries in temporary directories, on Unix sockets.
+"""
+Temporary database servers for tests, run from installed binaries and reached through Unix sockets.
 
 ::
 
@@ -8,14 +9,15 @@
     with MariaDBServer() as server:
         stock = cluster.resource(MariaDB("stock", **server.options("shop"), is_durable=False))
 
-A server shares nothing with other servers of the machine: it has its own directory and socket, no TCP port, and reads no
-configuration file. Servers refuse to run as root. So if root starts one, it runs as the user of its package, or as `nobody`.
+Each server is isolated from any others on the machine: it has its own directory and socket, opens no TCP port, and
+reads no configuration file. Database servers refuse to run as root, so a server started by root runs as its package's
+user, or as `nobody`.
 
-The operating system kills a server when the thread that started it ends. Only a killed test process leaves the directory
-behind. Linux only.
+The operating system kills a server when the thread that started it exits. The directory is left behind only if the test
+process is killed. This module works on Linux only.
 
-`kill` simulates a crash of the server's process, not of the machine. So the servers run without fsync, which makes them fast.
-Their resources need `is_durable=False`.
+`kill` simulates a crash of the server process rather than of the machine, so the servers can run without fsync, which
+makes them fast. Their resources must therefore be created with `is_durable=False`.
 """
 
 from __future__ import annotations
@@ -44,14 +46,15 @@ __all__ = ["DatabaseServer", "MariaDBServer", "PostgreSQLServer", "ServerMissing
 _START_S = 60.0
 _STOP_S = 30.0
 _PARENT_CHARACTERS_MAX = 60
-"""Longest path of the parent directory: the path of a Unix socket has at most 107 bytes."""
+"""The maximum length of the parent directory's path. The path of a Unix socket is limited to 107 bytes."""
 _FOLDERS = ("/usr/sbin", "/usr/local/sbin")
-"""Searched after the PATH, as ordinary users do not have servers there."""
+"""Directories to search after the PATH, which does not usually include them for ordinary users."""
 _DEBIAN = Path("/usr/lib/postgresql")
 _IPC_RMID = 0
 _LIBC = ctypes.CDLL(None)
-# This program becomes the server, and asks the system to kill it with its parent. A preexec_fn cannot do this: Python then runs
-# fork hooks, in which an interrupt is lost and may leave `logging` locked for ever.
+# This launcher asks the kernel to kill it when its parent exits, and then executes the server. A preexec_fn is
+# unsuitable, because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently
+# locked.
 _LAUNCH = """
 import ctypes, os, signal, sys
 end = sys.argv.index("--")
@@ -75,34 +78,35 @@ except OSError as error:
 
 
 class ServerMissing(CoordError):
-    """A server or its driver is not installed. The message is one line that says what to install."""
+    """Raised when a server or its driver is not installed. The one-line message names the package to install."""
 
     code = "server-missing"
 
 
 class DatabaseServer:
     """
-    A server process and its directory.
+    The base class for a temporary server process and its directory.
 
-    The constructor creates the directory with an empty database. `with` starts the server, and closes it at the end. Not
-    thread-safe.
+    The constructor creates a directory that contains an empty database. A `with` block starts the server on entry and
+    closes it on exit. This class is not thread-safe.
 
     Raises:
-        ServerMissing: From the constructor. Nothing was created.
-        StartError: From the constructor or `start`, with the end of the server's log. Nothing runs.
+        ServerMissing: The constructor found that the server is not installed. Nothing was created.
+        StartError: The constructor or `start` failed, and no process is left running. The message includes the end of
+            the server's log.
 
     .. versionadded:: 0.1
     """
 
     users: tuple[str, ...] | None = ()
-    """Users to run the server as, if root starts it. The first existing one is used, else `nobody`. None: root."""
+    """The users to try when root starts the server. The first that exists is used, or else `nobody`. None means stay root."""
 
     def __init__(self, parent: str | None = None) -> None:
         self._user = None if self.users is None else _unprivileged(self.users)
         self.directory = Path(
             tempfile.mkdtemp(prefix="coordlib-db-", dir=parent or _parent_directory(self._user))
         )
-        """It has the data, the socket and `server.log`."""
+        """The directory that contains the data, the socket and `server.log`."""
         self._process: subprocess.Popen[bytes] | None = None
         self._log = self.directory / "server.log"
         try:
@@ -126,17 +130,17 @@ class DatabaseServer:
 
     @property
     def socket(self) -> Path:
-        """The Unix socket of the running server."""
+        """The path of the Unix socket on which the server listens."""
         raise NotImplementedError
 
     @property
     def pid(self) -> int:
-        """Process id of the server, or 0 if it does not run. It may have child processes."""
+        """The id of the server's main process, or 0 if the server is not running."""
         return 0 if self._process is None else self._process.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether the server's process is alive."""
+        """True if the server process is alive."""
         return self._process is not None and self._process.poll() is None
 
     def _create(self) -> None:
@@ -149,18 +153,18 @@ class DatabaseServer:
         raise NotImplementedError
 
     def _clean_up(self) -> None:
-        """Free resources that a killed server leaves outside of its directory."""
+        """Free any resources that a killed server leaves outside its directory."""
 
     def start(self) -> None:
         """
         Start the server, and wait until it accepts connections. An interrupt (Ctrl-C) leaves no process behind.
 
         Raises:
-            StartError: It did not start. The message has the end of its log.
-            UsageError: It runs already, or is closed.
+            StartError: The server failed to start. The message includes the end of its log.
+            UsageError: The server is already running, or has been closed.
         """
         if self._process is not None or not self.directory.exists():
-            state = "is closed: make another" if self._process is None else "runs already"
+            state = "is closed: create a new one" if self._process is None else "is already running"
             raise UsageError(f"this {type(self).__name__} {state}")
         with self._log.open("ab") as log:
             self._process = self._spawn(self._command(), log.fileno())
@@ -175,19 +179,19 @@ class DatabaseServer:
         while not self._is_ready():
             if process.poll() is not None or time.monotonic() > deadline:
                 raise StartError(f"{type(self).__name__} did not start:\n{self._log_end()}")
-            time.sleep(0.01)  # between two attempts
+            time.sleep(0.01)  # the interval between attempts
 
     def _log_end(self) -> str:
         return self._log.read_text(errors="replace")[-4000:]
 
     def kill(self) -> None:
-        """Kill all processes of the server at once, and wait until they are gone. Idempotent."""
+        """Kill all of the server's processes and wait for them to exit. Do nothing if the server is not running."""
         process = self._process
         if process is None:
             return
         family: list[int] = []
-        if process.poll() is None:  # otherwise another process may have its id
-            os.kill(process.pid, signal.SIGSTOP)  # now it cannot start more children
+        if process.poll() is None:  # otherwise its id may have been reused
+            os.kill(process.pid, signal.SIGSTOP)  # prevent it from starting more children
             family = [*_children(process.pid), process.pid]
             for pid in family:
                 with contextlib.suppress(ProcessLookupError):
@@ -201,14 +205,14 @@ class DatabaseServer:
         Kill the server and start it again.
 
         Raises:
-            StartError: It did not start.
+            StartError: The server failed to start.
         """
         self.kill()
         self.start()
 
     def close(self) -> None:
-        """End the server and remove its files and shared memory. Idempotent."""
-        # A regular shutdown would write data for seconds, only to delete it.
+        """Kill the server and remove its files and shared memory. It is safe to call this more than once."""
+        # A clean shutdown would spend seconds writing data that we are about to delete.
         self.kill()
         self._clean_up()
         shutil.rmtree(self.directory, ignore_errors=True)
@@ -232,14 +236,19 @@ class DatabaseServer:
         try:
             code = self._process.wait(_START_S)
         finally:
-            self.kill()  # if it was interrupted or takes too long
+            self.kill()  # in case of an interrupt or a timeout
         if code:
             raise StartError(f"{command[0]} failed ({code}):\n{self._log_end()}")
 
 
 class PostgreSQLServer(DatabaseServer):
     """
-    A PostgreSQL server of the newest installed version. Its superuser is `coordlib`, without a password.
+    A temporary PostgreSQL server, which uses the newest installed version.
+
+    The superuser is `coordlib` and has no password::
+
+        with PostgreSQLServer() as server, psycopg.connect(server.dsn()) as connection:
+            connection.execute("CREATE TABLE orders (id bigint)")
 
     Args:
         settings: Server settings, in addition to `max_prepared_transactions=16` and `fsync="off"`.
@@ -276,12 +285,12 @@ class PostgreSQLServer(DatabaseServer):
 
     @property
     def socket(self) -> Path:
-        """The Unix socket of the running server."""
+        """The path of the Unix socket on which the server listens."""
         return self.directory / ".s.PGSQL.5432"
 
     def _clean_up(self) -> None:
         with contextlib.suppress(OSError, IndexError):
-            # Line 7 of postmaster.pid has the key and id of the shared memory. Only a killed server leaves this file.
+            # Line 7 of postmaster.pid holds the key and id of the shared memory. The file remains only after a kill.
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
             _LIBC.shmctl(int(lines[6].split()[1]), _IPC_RMID, None)
 
@@ -295,20 +304,25 @@ class PostgreSQLServer(DatabaseServer):
         return True
 
     def dsn(self, database: str = "postgres", user: str = "coordlib") -> str:
-        """Return the conninfo for `psycopg.connect` and the resource `PostgreSQL`. The database must exist."""
+        """Return a connection string for `psycopg.connect` or the `PostgreSQL` resource. The database must already exist."""
         return f"host={self.directory} dbname={database} user={user}"
 
 
 class MariaDBServer(DatabaseServer):
     """
-    A MariaDB server. Its administrator is `root`, without a password.
+    A temporary MariaDB server.
+
+    The administrator is `root` and has no password::
+
+        with MariaDBServer() as server, pymysql.connect(**server.options()) as connection:
+            connection.cursor().execute("CREATE DATABASE shop")
 
     Args:
-        options: More options for the server's command line, such as `"--binlog-format=ROW"`.
+        options: Extra command-line options for the server, such as `"--binlog-format=ROW"`.
 
     Raises:
         ServerMissing: MariaDB or PyMySQL is not installed.
-        StartError: Its data directory could not be created.
+        StartError: The data directory could not be created.
 
     .. versionadded:: 0.1
     """
@@ -323,7 +337,7 @@ class MariaDBServer(DatabaseServer):
         super().__init__()
 
     def _places(self) -> list[str]:
-        # A server that starts removes all temporary tables in its tmpdir, also those of other servers.
+        # On startup, a server removes all temporary tables in its tmpdir, including those of other servers.
         return [f"--datadir={self.directory / 'data'}", f"--tmpdir={self.directory}"]
 
     def _create(self) -> None:
@@ -349,12 +363,12 @@ class MariaDBServer(DatabaseServer):
 
     @property
     def socket(self) -> Path:
-        """The Unix socket of the running server."""
+        """The path of the Unix socket on which the server listens."""
         return self.directory / "socket"
 
     def _is_ready(self) -> bool:
         with socket.socket(socket.AF_UNIX) as listening, contextlib.suppress(OSError):
-            # Try with our own socket first, as the driver does not close its socket after a refused attempt.
+            # Probe with our own socket first, because the driver leaks its socket when a connection is refused.
             listening.connect(str(self.socket))
             return self._accepts_connections()
         return False
@@ -369,8 +383,8 @@ class MariaDBServer(DatabaseServer):
         return True
 
     def options(self, database: str | None = None, user: str = "root") -> dict[str, Any]:
-        """Return the arguments for `pymysql.connect` and the resource `MariaDB`. The database must exist."""
-        # The server has no TLS. To offer it, PyMySQL would load all root certificates for each connection.
+        """Return keyword arguments for `pymysql.connect` or the `MariaDB` resource. The database must already exist."""
+        # The server does not use TLS. Unless TLS is disabled, PyMySQL loads all root certificates for every connection.
         return {"unix_socket": str(self.socket), "user": user, "database": database, "ssl_disabled": True}
 
 
@@ -412,7 +426,7 @@ def _binary(*names: str, package: str) -> str:
 
 
 def _postgresql_binaries() -> Path:
-    """Return the folder of the newest installed PostgreSQL. On Debian it is not in the PATH."""
+    """Return the binary directory of the newest installed PostgreSQL, which Debian does not put on the PATH."""
 
     def version(folder: Path) -> tuple[int, ...]:
         return tuple(int(number) for number in re.findall(r"\d+", str(folder)))
@@ -424,11 +438,11 @@ def _postgresql_binaries() -> Path:
 
 
 def _children(pid: int) -> Iterator[int]:
-    """Return all descendants of a process. It is stopped, so the list is complete."""
+    """Yield all descendants of a process. The process must be stopped, so that it cannot start new children."""
     parents: dict[int, int] = {}
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            # The format is: pid (name) state ppid ... A name may contain brackets, so search the last one.
+            # The format is "pid (name) state ppid ...". The name may contain parentheses, so split at the last one.
             parents[int(folder.name)] = int((folder / "stat").read_text().rpartition(")")[2].split()[1])
     family = [pid]
     for parent in family:
@@ -448,4 +462,4 @@ def _wait_until(condition: Callable[[], bool]) -> None:
     while not condition():
         if time.monotonic() > deadline:
             raise RuntimeError("processes of a killed server still exist")
-        time.sleep(0.002)  # the kernel gives no notice
+        time.sleep(0.002)  # poll, because the kernel does not notify us

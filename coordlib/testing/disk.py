@@ -1,15 +1,17 @@
-"""A file system in memory that may lose, tear and reorder all changes that were not synced.
+"""
+An in-memory file system that can lose, tear and reorder any change that has not been synced.
 
-In tests the production code of the storage runs on `SimulatedFileSystem`. At a crash it does the worst that POSIX allows, and
-is stricter than real file systems: each unsynced write, allocation, create, rename and unlink is kept or lost independently.
+Tests run the production storage code on `SimulatedFileSystem`. In a crash it does the worst that POSIX allows, which is
+harsher than real file systems: each unsynced write, allocation, create, rename and unlink is kept or lost
+independently.
 
-Nothing is random here. `crash` uses the generator that it is given, and faults occur only where a test sets them. So a seed
-repeats a run.
+This module has no randomness of its own. `crash` uses the generator that it is given, and faults occur only where a
+test injects them, so the same seed reproduces the same run.
 
 ::
 
-    write / allocate  --datasync-->  durable content        (one list of pending changes a file)
-    create / rename / unlink  --sync_directory-->  durable names   (one list a directory)
+    write / allocate  --datasync-->  durable content        (one list of pending changes per file)
+    create / rename / unlink  --sync_directory-->  durable names   (one list per directory)
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _SECTOR_SIZES = (512, 4096)
 
 
 class CrashNow(BaseException):
-    """Raised before the effect number `crash_at`. It is no Exception, so that no code handles it."""
+    """Raised to simulate a crash just before operation number `crash_at`. It bypasses `except Exception` clauses."""
 
 
 class RandomSource(Protocol):
@@ -40,7 +42,7 @@ class RandomSource(Protocol):
 
 
 class PendingChange(NamedTuple):
-    """An unsynced change of content: a write, or a growth to the size `offset` if `data` is None."""
+    """An unsynced change to a file: a write of `data` at `offset` or, if `data` is None, an extension to `offset` bytes."""
 
     offset: int
     data: bytes | None
@@ -50,14 +52,14 @@ class _Inode:
     __slots__ = ("buffered", "durable", "pending")
 
     def __init__(self) -> None:
-        self.buffered = bytearray()  # the content for readers
-        self.durable = bytearray()  # the content after a crash, without `pending`
+        self.buffered = bytearray()  # the content that readers see
+        self.durable = bytearray()  # the content that is certain to survive a crash
         self.pending: list[PendingChange] = []
 
 
 class _NameChange(NamedTuple):
-    removed: str  # "" = none
-    added: str  # "" = none
+    removed: str  # empty if no name was removed
+    added: str  # empty if no name was added
     inode: _Inode
 
 
@@ -79,7 +81,7 @@ def _apply(content: bytearray, change: PendingChange) -> None:
 
 
 class SimulatedFile:
-    """A `File`. After a crash or kill, old handles fail with EBADF."""
+    """An open `File` in a simulated file system. After a crash or a kill, its operations fail with EBADF."""
 
     __slots__ = ("_fs", "_generation", "_inode", "_path")
 
@@ -107,7 +109,7 @@ class SimulatedFile:
         except OSError as exc:
             if exc.errno == errno.EBADF:
                 raise
-            # A failed write has written a part.
+            # A failed write still writes part of its data.
             self._put(self._inode, bytes(data[: len(data) // 2]), offset)
             raise
         content = bytes(data)
@@ -130,7 +132,7 @@ class SimulatedFile:
             inode = self._enter("datasync")
         except OSError as exc:
             if exc.errno != errno.EBADF:
-                # As Linux does: the pages are marked clean. Readers still see them, but they are never written.
+                # Like Linux, mark the pages clean: readers still see them, but they are never written.
                 self._inode.pending.clear()
             raise
         durable = inode.durable
@@ -176,17 +178,18 @@ class _SimulatedLock:
 
 class SimulatedFileSystem:
     """
-    A `FileSystem` in memory.
+    An in-memory `FileSystem` that supports fault injection and simulated crashes.
 
     Args:
-        capacity: Most bytes of all files together; None is no limit. Tests may change it at any time.
+        capacity: The maximum total size of all files in bytes, or None for no limit. Tests may change it at any time.
 
     Attributes:
-        size_bytes: Of the volume, for `free_bytes`. `capacity` strikes without warning, as a quota does.
-        counts: Number of calls of each operation.
-        effects: Number of operations begun that change something.
-        crash_at: Raise `CrashNow` before the effect with this number; None is never.
-        open_files: Number of open handles.
+        size_bytes: The volume size from which `free_bytes` is calculated. Like a quota, `capacity` is not reflected
+            there.
+        counts: The number of calls to each operation.
+        effects: The number of modifying operations that have been started.
+        crash_at: The number of the modifying operation before which `CrashNow` is raised, or None to never raise it.
+        open_files: The number of open files.
     """
 
     def __init__(self, *, capacity: int | None = None) -> None:
@@ -205,7 +208,8 @@ class SimulatedFileSystem:
         self._failed_directories: dict[str, str] = {}
         self._faults: dict[str, _Fault] = {}
         self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}  # (buffered, durable)
-        # What a member has saved of eventual maps. It stands for their SQLite file: (map, key) -> (number, state), and notes.
+        # Stands in for the SQLite file in which a member saves eventual maps: (map, key) -> (number, state), plus
+        # notes.
         self.maps: dict[tuple[bytes, bytes], tuple[int, bytes]] = {}
         self.map_notes = b""
 
@@ -307,24 +311,24 @@ class SimulatedFileSystem:
         is_sticky: bool = False,
     ) -> None:
         """
-        Let the next `operation` fail whose path contains `path`, after `skip` successful ones.
+        Make the next `operation` on a path that contains `path` fail, after letting `skip` such calls succeed.
 
-        A failed pwrite writes half of its data. After a failed datasync, readers still see the pending changes, but they are
-        never written.
+        A failed pwrite writes half of its data. After a failed datasync, readers still see the pending changes, but
+        those changes are never written.
 
         Args:
-            operation: pread, pwrite, datasync, allocate, create, rename, unlink, sync_directory, lock
-                or make_directory. A later call for the same operation replaces the earlier one.
-            is_sticky: All later ones fail too, until `heal`.
+            operation: One of pread, pwrite, datasync, allocate, create, rename, unlink, sync_directory, lock and
+                make_directory. A new fault replaces any earlier fault for the same operation.
+            is_sticky: If True, all later matching calls also fail until `heal` is called.
         """
         self._faults[operation] = _Fault(error, path, skip, is_sticky)
 
     def heal(self) -> None:
-        """Remove all faults."""
+        """Remove all faults that were injected with `fail`."""
         self._faults.clear()
 
     def kill(self) -> None:
-        """End the process, not the machine. Locks and handles are gone, written data stays in the cache."""
+        """Simulate killing the process. Locks and open files are lost, but written data stays in the page cache."""
         self.generation += 1
         self.open_files = 0
         self.crash_at = None
@@ -333,7 +337,7 @@ class SimulatedFileSystem:
         self._faults.clear()
 
     def crash(self, rng: RandomSource) -> None:
-        """Stop the machine. Each unsynced change is kept, lost or torn, in any order."""
+        """Simulate a power failure, in which unsynced changes are randomly kept, lost, torn or reordered."""
 
         def keep_change(change: PendingChange) -> list[PendingChange]:
             draw = rng.random()
@@ -356,16 +360,16 @@ class SimulatedFileSystem:
         order: Callable[[list[PendingChange]], None] | None = None,
     ) -> None:
         """
-        Stop the machine. The caller decides about each unsynced change. The changes come in a fixed order.
+        Simulate a power failure, letting callbacks decide the fate of each unsynced change in a deterministic order.
 
         Args:
-            keep_change: Returns the parts that are kept of a change of content.
-            keep_name: Returns whether the next create, rename or unlink is kept.
-            order: Reorders the kept parts of one file, in place.
+            keep_change: Called with each change to a file's content. Returns the parts that survive.
+            keep_name: Called for each create, rename or unlink. Returns True if the change survives.
+            order: Reorders the surviving parts of one file in place.
         """
         self.kill()
         pending_names, self._pending_names = self._pending_names, []
-        # Include files whose create may be lost, so that all their changes are decided.
+        # Include files whose creation may be lost, so that the callbacks see all of their changes.
         inodes = dict.fromkeys([*self._durable_names.values(), *(change.inode for change in pending_names)])
         for change in pending_names:
             if keep_name():
@@ -384,20 +388,20 @@ class SimulatedFileSystem:
         self._names = dict(self._durable_names)
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
-        """Flip a bit, for readers and on the disk."""
+        """Flip one bit of a file, both in the page cache and on the disk."""
         inode = self._names[path]
         inode.buffered[offset] ^= 1 << bit
         if offset < len(inode.durable):
             inode.durable[offset] ^= 1 << bit
 
     def overwrite(self, path: str, offset: int, data: bytes) -> None:
-        """Change bytes on the disk without a write: a zeroed sector or a misdirected write."""
+        """Corrupt part of a file directly on the disk, as a zeroed sector or a misdirected write would."""
         inode = self._names[path]
         _apply(inode.buffered, PendingChange(offset, data))
         _apply(inode.durable, PendingChange(offset, data))
 
     def damage(self, path: str, content: bytes) -> None:
-        """Replace a file's content on the disk, until `repair`."""
+        """Replace a file's content on the disk, saving the original so that `repair` can restore it."""
         inode = self._names[path]
         if inode not in self._before_damage:
             self._before_damage[inode] = (path, bytes(inode.buffered), bytes(inode.durable))
@@ -407,9 +411,9 @@ class SimulatedFileSystem:
 
     def repair(self) -> None:
         """
-        Restore damaged files, as from a mirror. They must not have been written since.
+        Restore the files changed by `damage`, as if from a mirror. They must not have been written to in the meantime.
 
-        A damaged file may have been removed because it looked unfinished. It exists again then.
+        A damaged file that was removed because it appeared incomplete is recreated.
         """
         for inode, (path, buffered, durable) in self._before_damage.items():
             inode.buffered[:] = buffered
@@ -420,13 +424,13 @@ class SimulatedFileSystem:
         self._before_damage.clear()
 
     def accept_damage(self) -> None:
-        """Keep the damaged content: `repair` will not restore it."""
+        """Make the changes of `damage` permanent, so that `repair` will not undo them."""
         self._before_damage.clear()
 
     # -- inspection -----------------------------------------------------------------------------------
 
     def used(self) -> int:
-        """Return the size of all files together."""
+        """Return the total size of all files in bytes."""
         return sum(len(inode.buffered) for inode in self._names.values())
 
     def content(self, path: str) -> bytes:
@@ -436,13 +440,13 @@ class SimulatedFileSystem:
         return sorted(self._names)
 
     def pending(self) -> list[tuple[str, PendingChange]]:
-        """Return the unsynced changes of content, in the order in which `crash_with` decides them."""
+        """Return the unsynced changes to file contents, in the order in which `crash_with` processes them."""
         names = self._names
         changed = sorted([path for path, inode in names.items() if inode.pending])
         return [(path, change) for path in changed for change in names[path].pending]
 
     def clone(self) -> SimulatedFileSystem:
-        """Return a copy without handles, locks and faults. It can crash in another way."""
+        """Return an independent copy of the file system, without its open files, locks or injected faults."""
         copies: dict[int, _Inode] = {}
 
         def copy(inode: _Inode) -> _Inode:
@@ -464,7 +468,7 @@ class SimulatedFileSystem:
 
     @classmethod
     def load(cls, files: dict[str, bytes]) -> SimulatedFileSystem:
-        """Return a file system with these files, all durable."""
+        """Create a file system that contains the given files, all of them already synced."""
         fs = cls()
         for path, data in files.items():
             inode = _Inode()
@@ -482,7 +486,7 @@ def _shuffle(changes: list[PendingChange], rng: RandomSource) -> None:
 
 
 def _tear(change: PendingChange, rng: RandomSource) -> list[PendingChange]:
-    """Keep a prefix of any length, or some of the sectors that the write touches."""
+    """Simulate a torn write by returning either a random prefix of `change` or a random subset of its sectors."""
     offset, data = change
     assert data is not None
     if rng.random() < 0.5:

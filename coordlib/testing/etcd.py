@@ -1,4 +1,5 @@
-"""Real etcd servers for tests. They run from the installed program, in temporary directories, on loopback.
+"""
+Temporary etcd servers for tests, run from the installed binary and listening on the loopback interface.
 
 ::
 
@@ -24,7 +25,7 @@ ELECTION_SECONDS_MAX: Final = 60.0
 
 
 def free_ports(count: int) -> list[int]:
-    """Return so many free ports: see `free_port`."""
+    """Return `count` free ports, each reserved with `free_port`."""
     return [free_port() for _ in range(count)]
 
 
@@ -50,7 +51,7 @@ def etcd_command(number: int, directory: str, peer_ports: Sequence[int], client_
 
 
 class EtcdServer(DatabaseServer):
-    """One server of an `EtcdCluster`. `start` does not wait for it, because it needs the others: see `EtcdCluster.start`."""
+    """One server in an `EtcdCluster`. Its `start` returns immediately; use `EtcdCluster.start` to wait for a leader."""
 
     users = None
 
@@ -61,7 +62,7 @@ class EtcdServer(DatabaseServer):
         super().__init__(parent)
 
     def _create(self) -> None:
-        """etcd makes its files at its first start."""
+        """Do nothing, because etcd creates its own files when it first starts."""
 
     def _command(self) -> list[str]:
         return self._arguments
@@ -70,7 +71,7 @@ class EtcdServer(DatabaseServer):
         return True
 
     def reports(self, metric: str) -> bool:
-        """Whether the server answers, and this metric is 1."""
+        """Return True if the server is reachable and reports a value of 1 for `metric`."""
         try:
             with closing(HTTPConnection("127.0.0.1", self._metrics_port, timeout=1)) as connection:
                 connection.request("GET", "/metrics")
@@ -81,18 +82,26 @@ class EtcdServer(DatabaseServer):
 
 class EtcdCluster:
     """
-    Servers with etcd's default settings. `with` starts them; its end kills them and removes their files.
+    A temporary cluster of etcd servers with default settings.
+
+    A `with` block starts the servers on entry, and kills them and removes their files on exit::
+
+        with EtcdCluster() as etcd:
+            etcd.leader().kill()
+            etcd.start()
 
     Args:
-        options: Further options of each server. With --cert-file, clients need TLS.
-        directory: For their files. None: the temporary directory.
+        options: Extra command-line options for each server. If they include --cert-file, clients must use TLS.
+        count: The number of servers.
+        directory: Where to put the servers' files. Defaults to the system's temporary directory.
 
     Attributes:
-        url: For the argument `log` of a `Cluster`.
+        url: The URL to pass as the `log` argument of `Cluster`.
 
     Raises:
         ServerMissing: etcd is not installed.
-        StartError: From `with`, with the end of a server's log. Nothing runs.
+        StartError: The servers failed to start on entering the block, and none is left running. The message includes
+            the end of a server's log.
 
     .. versionadded:: 0.1
     """
@@ -121,7 +130,7 @@ class EtcdCluster:
         self.close()
 
     def start(self) -> None:
-        """Start the servers that do not run. Wait until all know a leader."""
+        """Start any servers that are not running, and wait until every server reports that the cluster has a leader."""
         for server in self.servers:
             if not server.is_running:
                 server.restart()
@@ -129,7 +138,7 @@ class EtcdCluster:
             _wait_for("etcd_server_has_leader", [server])
 
     def leader(self) -> EtcdServer:
-        """Wait until a server leads, and return it."""
+        """Wait until a leader has been elected, and return that server."""
         return _wait_for("etcd_server_is_leader", self.servers)
 
     def close(self) -> None:

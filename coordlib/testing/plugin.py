@@ -34,20 +34,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--coordlib-local",
         action="store_true",
-        help="Let Cluster.from_env() and connect() use a temporary cluster, whatever the environment names.",
+        help="make Cluster.from_env() and connect() use a temporary cluster instead of the one configured in "
+        "the environment",
     )
     group.addoption(
         "--coordlib-seed",
         type=int,
         default=None,
         metavar="N",
-        help="Run the simulations of the fixture `coordlib_sim` with this seed only.",
+        help="run simulations that use the `coordlib_sim` fixture with this seed only",
     )
 
 
-@pytest.hookimpl(
-    wrapper=True
-)  # so it runs before other plugins import the application, as pytest-django does
+@pytest.hookimpl(wrapper=True)  # run before plugins such as pytest-django import the application
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
     if early_config.known_args_namespace.coordlib_local:
         from coordlib.settings import NOT_WITH_LOCAL_DIR, variable_of
@@ -55,10 +54,10 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
         patch = pytest.MonkeyPatch()
         early_config.add_cleanup(patch.undo)
         for name in NOT_WITH_LOCAL_DIR:
-            patch.setenv(variable_of(name), "")  # not deleted, or a .env file would set it again
+            patch.setenv(variable_of(name), "")  # if deleted, a .env file could set it again
         directory = tempfile.mkdtemp(prefix="coordlib-")
         patch.setenv(variable_of("local_dir"), directory)
-        atexit.register(_remove, directory, fork.process())  # after the handles, which close at the exit, too
+        atexit.register(_remove, directory, fork.process())  # runs after the cluster objects have closed
     return (yield)
 
 
@@ -97,7 +96,7 @@ def _options(item: Any) -> dict[str, Any]:
 
 
 def _first_seed(item: Any) -> int:
-    # It depends only on the test's name, not on the order or place of the run.
+    # The seed depends only on the test's name, not on the order of the tests or the working directory.
     owner = item.cls.__name__ if item.cls is not None else ""
     return crc32(f"{item.path.name}::{owner}::{item.originalname or item.name}".encode()) % 1_000_000
 
@@ -110,7 +109,7 @@ def _coordlib_seed(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def coordlib_sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterator[Simulation]:
-    """A simulated cluster (`coordlib.testing.Simulation`) with the options of the marker `coordlib`."""
+    """Provide a `coordlib.testing.Simulation`, configured by the test's `coordlib` marker."""
     from coordlib.testing import Simulation
 
     item = request.node
@@ -129,7 +128,7 @@ def coordlib_sim(request: pytest.FixtureRequest, _coordlib_seed: int) -> Iterato
 
 @pytest.fixture
 def coordlib_cluster() -> Iterator[coordlib.Cluster]:
-    """A new, started cluster in this process (`coordlib.local()`)."""
+    """Provide a new, running in-process cluster, as created by `coordlib.local()`."""
     import coordlib
 
     with coordlib.local() as local:

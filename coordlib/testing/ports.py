@@ -1,4 +1,4 @@
-"""Free ports on loopback, for the servers of a test."""
+"""Allocation of free loopback ports for test servers."""
 
 from __future__ import annotations
 
@@ -11,11 +11,17 @@ from typing import Final
 __all__ = ["free_endpoints", "free_port"]
 
 PORTS: Final = range(15_000, 30_000)
-"""Outgoing connections use higher ones. They could take the port of a server that is down."""
+"""
+The ports to choose from. They lie below the ephemeral range, so an outgoing connection cannot take a stopped server's
+port.
+"""
 
 
 def free_port(count: int = 1) -> int:
-    """Return the first of so many free ports in a row. For a minute, no other call in any process returns one of them."""
+    """
+    Reserve `count` consecutive free ports and return the first. No other call, in any process, returns them for a
+    minute.
+    """
     while True:
         first = random.SystemRandom().choice(PORTS)
         try:
@@ -30,9 +36,10 @@ def free_port(count: int = 1) -> int:
 
 def _reserve(port: int) -> None:
     """
-    Reserve a port for about a minute, by leaving a closed connection there in the TCP state TIME_WAIT.
+    Reserve a port for about a minute by leaving a closed connection on it in the TCP state TIME_WAIT.
 
-    Meanwhile only sockets with SO_REUSEADDR can bind the port. Servers set that option; this function binds without it.
+    During that time, only sockets with SO_REUSEADDR can bind to the port. Servers set that option, whereas this
+    function binds without it.
     """
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", port))
@@ -43,5 +50,5 @@ def _reserve(port: int) -> None:
 
 
 def free_endpoints(names: Sequence[str], shards: int = 1) -> dict[str, str]:
-    """Return a free address on loopback for each name. The next ports are free, too: one for each shard."""
+    """Return a free loopback address for each name, reserving one consecutive port per shard."""
     return {name: f"tcp://127.0.0.1:{free_port(shards)}" for name in names}

@@ -511,7 +511,7 @@ def test_code_that_catches_everything_cannot_outlive_the_simulation() -> None:
             except BaseException:
                 pass
 
-    with pytest.raises(SimulationFailed, match="could not be ended: n1/1"), Simulation(1, members=1) as sim:
+    with pytest.raises(SimulationFailed, match="could not be stopped: n1/1"), Simulation(1, members=1) as sim:
         sim._scheduler.unwind_seconds = 0.2
         sim.start("n1", main)
         sim.run(5)

@@ -1,1 +1,1 @@
-"""Whole clusters in one thread and in virtual time: production code on a simulated network, disk and clock."""
+"""Deterministic simulation of whole clusters, running the production code on a simulated network, disk and clock."""

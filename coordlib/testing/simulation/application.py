@@ -1,8 +1,9 @@
-"""Run application code in a simulated cluster: the normal handles, with faults, in virtual time, from one seed.
+"""
+Run application code against a simulated cluster, with injected faults, in virtual time, reproducibly from a seed.
 
-An application is a function with a started `Cluster` (`def`) or `AsyncCluster` (`async def`) as its argument. It runs in
-a client process of the simulated world, uses that process's clock, and ends with it. Only the layers below the handles are
-simulated: `coordlib.api` is the production code.
+An application is a function that takes a started `Cluster` (for `def`) or `AsyncCluster` (for `async def`). It runs in
+a simulated client process, uses that process's clock, and stops when the process does. Only the layers below the
+cluster object are simulated: `coordlib.api` is the production code.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ __all__ = ["Application", "SimulatedDriver", "Simulation", "SimulationFailed", "
 
 log = logging.getLogger("coordlib")
 POLL_SECONDS: Final = 0.005
-BEGIN_MS: Final = 3000  # time without faults, in which the cluster forms
+BEGIN_MS: Final = 3000  # an initial period without faults, so that the cluster can form
 RESTART_MS: Final = 1000
 RESTART_MS_MAX: Final = 4000
 
@@ -67,11 +68,11 @@ def _status(process: Process) -> dict[str, Any]:
 
 
 class SimulationFailed(AssertionError):
-    """An application or the simulation failed. The message has the seed and the time."""
+    """Raised when an application or the simulation itself fails. The message includes the seed and the simulated time."""
 
 
 class Application:
-    """The code of an application in one simulated process, across its restarts."""
+    """An application running in a simulation, as returned by `Simulation.start`. It persists across process restarts."""
 
     def __init__(
         self,
@@ -82,8 +83,8 @@ class Application:
         restart_on: tuple[type[BaseException], ...],
     ) -> None:
         self.name = name
-        self.starts = 0  # number of starts of the code
-        self.is_done = False  # whether the code has returned
+        self.starts = 0  # the number of times that the function has been started
+        self.is_done = False  # whether the function has returned
         self.result: Any = None
         self._simulation = simulation
         self._main = main
@@ -101,7 +102,7 @@ class Application:
 
 
 class SimulatedDriver:
-    """A simulated process, as the threads and the handle of its application use it."""
+    """An adapter through which an application's threads and cluster object use a simulated process."""
 
     def __init__(self, scheduler: ThreadScheduler, process: ClientProcess) -> None:
         self.name = process.host
@@ -111,10 +112,10 @@ class SimulatedDriver:
         self.read_only_claims: Claims | None = None
         self._scheduler = scheduler
         self._process = process
-        self.has_left = False  # the code has closed the node, and continues without it
+        self.has_left = False  # the application has closed its node and is still running
         self._is_ending = False
 
-    # -- for its threads
+    # -- used by the application's threads
 
     @property
     def is_running(self) -> bool:
@@ -136,7 +137,7 @@ class SimulatedDriver:
     def thread_failed(self, error: BaseException) -> BaseException | None:
         return error
 
-    # -- for its process
+    # -- used by the simulated process
 
     @contextmanager
     def visited(self) -> Iterator[None]:
@@ -150,13 +151,13 @@ class SimulatedDriver:
     def resumed(self) -> None:
         self._scheduler.unpark(self)
 
-    # -- for its handle; see `coordlib.api.core.base.NodeDriver`
+    # -- used by the cluster object; see `coordlib.api.core.base.NodeDriver`
 
     def begin(self) -> None:
-        pass  # its process runs already
+        pass  # the process is already running
 
     def start(self) -> None:
-        # Wait without a limit: an application test does not check how fast a cluster forms.
+        # There is no timeout, because application tests are not about how quickly a cluster forms.
         while not self._process.kernel.has_usable_leader:
             self._scheduler.wait(POLL_SECONDS)
 
@@ -174,14 +175,14 @@ class SimulatedDriver:
         self.has_left = True
         process._deliver(kernel.fail(ClusterClosed("the node is closed")))
         process.end()
-        for member in self._members():  # it stops with its last handle
+        for member in self._members():  # a member stops when its last cluster object is closed
             member.leave()
             while member.is_up:
                 self._scheduler.wait(POLL_SECONDS)
                 member.wake()
 
     def _members(self) -> list[Process]:
-        """The member of this host, if one runs."""
+        """Return a list containing the member that is running on this host, or an empty list if there is none."""
         process = self._process
         return [
             other for other in process.world.on_host(process.host) if other is not process and other.is_up
@@ -241,7 +242,7 @@ class SimulatedDriver:
 
 
 class _Run(SimulatedDriver):
-    """One run of an application, from the start to the end of its process."""
+    """A single run of an application, from the start of its process until the process exits."""
 
     def __init__(self, simulation: Simulation, application: Application, process: ClientProcess) -> None:
         super().__init__(simulation._scheduler, process)
@@ -250,7 +251,7 @@ class _Run(SimulatedDriver):
 
     def thread_failed(self, error: BaseException) -> BaseException | None:
         if isinstance(error, self._application._restart_on):
-            # Like a supervisor: end this process, and start a new one.
+            # Kill this process and start a new one, as a supervisor would.
             self._simulation._restart_soon(self._process)
             return None
         failure = self._simulation._failure(f"{type(error).__name__} in {self.name}: {error}")
@@ -288,14 +289,24 @@ class _Run(SimulatedDriver):
 
 class Simulation:
     """
-    A cluster of simulated members with applications, in virtual time. Use it as a context manager.
+    A simulated cluster that runs your applications in virtual time.
 
-    The seed decides everything that depends on chance. The same seed, code and Python version give the same run,
-    down to the order of threads and tasks. Time passes only inside `run` and `run_until`, and only one thread runs
-    at a time. The members are n1, n2, ...
+    Use it as a context manager::
 
-    Inside the `with` block, the clocks, sleeps, locks and threads of the standard library use simulated time for the
-    applications (`coordlib.testing.simulation.standard`). Other code is not affected.
+        def worker(cluster):
+            with cluster.lock("report"):
+                time.sleep(5)
+
+        with Simulation(seed=1) as sim:
+            app = sim.start("worker", worker)
+            sim.run_until(lambda: app.is_done, seconds=60)
+
+    The seed determines every random choice. Given the same seed, code and Python version, a run is exactly repeatable,
+    down to the order in which threads and tasks are scheduled. Time passes only inside `run` and `run_until`, and only
+    one thread runs at a time. The members are named n1, n2 and so on.
+
+    Inside the `with` block, the standard library's clocks, sleeps, locks and threads use simulated time when an
+    application calls them (see `coordlib.testing.simulation.standard`). Other code is not affected.
 
     .. versionadded:: 0.1
     """
@@ -315,20 +326,22 @@ class Simulation:
         stall_seconds: float = 20.0,
     ) -> None:
         """
-        Describe a simulation. It starts when the `with` block begins.
+        Configure a simulation, which starts when its `with` block is entered.
 
         Args:
-            seed: Decides everything that depends on chance.
-            members: From 1 to 7.
-            faults: "none"; "all", which also makes network and disks unreliable; or a list of kinds
-                (`coordlib.testing.FAULT_KINDS`). The seed decides which faults happen, when, and how severe they are.
-                Processes that a fault has ended are restarted after some time.
-            fault_seconds: Faults begin only within this time, in simulated seconds from the start. `heal` ends them.
-            session_ttl, request_timeout, heartbeat, election_timeout, reads: As for `coordlib.Cluster`.
-            stall_seconds: Limit in real seconds for application code that does not return control.
+            seed: The seed for all random choices.
+            members: The number of members, from 1 to 7.
+            faults: Either "none", "all" or a list of kinds from `coordlib.testing.FAULT_KINDS`. "all" also makes the
+                network and disks unreliable. The seed determines which faults occur, when they occur and how severe
+                they are. Processes that are stopped by a fault are restarted after a delay.
+            fault_seconds: The number of simulated seconds from the start during which new faults may begin. Call `heal`
+                to stop them sooner.
+            session_ttl, request_timeout, heartbeat, election_timeout, reads: The same as for `coordlib.Cluster`.
+            stall_seconds: How long application code may run without yielding control before the simulation fails, in
+                real seconds.
 
         Raises:
-            ConfigError: A setting is wrong.
+            ConfigError: An argument is invalid.
         """
         if not 1 <= members <= 7:
             raise ConfigError(f"members must be from 1 to 7; got {members}")
@@ -360,7 +373,7 @@ class Simulation:
         drawn = draw_faults(
             world.choices.stream("faults"),
             members=members,
-            clients=1,  # if there are any
+            clients=1,  # allow faults that target clients
             from_ms=BEGIN_MS,
             to_ms=round(fault_seconds * 1000),
             kinds=kinds,
@@ -396,20 +409,20 @@ class Simulation:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """End the simulation. When this returns, no application code runs any more."""
+        """Stop the simulation. No application code runs after this method returns."""
         self._is_entered = False
         failure: BaseException | None = None
         if error is None:
             failure = self._forgotten_error()
         elif not isinstance(error, SimulationFailed):
             error.add_note(self._describe_run())
-        log.addFilter(_reject)  # log lines of code that is being ended do not belong to the simulation
+        log.addFilter(_reject)  # suppress messages logged by code that is being torn down
         left = self._scheduler.end()
         log.removeFilter(_reject)
         self._surroundings.close()
         if failure is None and left and error is None:
             failure = self._failure(
-                f"these threads catch every exception and could not be ended: {', '.join(left)}"
+                f"these threads catch every exception and could not be stopped: {', '.join(left)}"
             )
         if failure is not None:
             raise failure
@@ -419,7 +432,7 @@ class Simulation:
             error = loop.forgotten_error() if run.is_running else None
             if error is not None:
                 failure = self._failure(
-                    f"{type(error).__name__} in a task of {run.name}, which nobody awaited: {error}"
+                    f"{type(error).__name__} in a task of {run.name}, which was never awaited: {error}"
                 )
                 failure.__cause__ = error
                 return failure
@@ -441,18 +454,21 @@ class Simulation:
         restart_on: tuple[type[BaseException], ...] = (),
     ) -> Application:
         """
-        Run `main(cluster, *arguments)` in a new process on the host `name`: that of a member (n1, ...), otherwise a new one.
+        Run `main(cluster, *arguments)` in a new process on the host `name`.
 
-        For an `async def`, the cluster is a started `AsyncCluster`, otherwise a started `Cluster`. After a crash and a
-        restart of the process, `main` is called again with a new cluster, unless it had returned. Objects that several
-        processes share, such as globals and arguments, stand for the world outside the cluster.
+        If `name` is that of a member (n1, ...), the process shares the member's host. Otherwise, a new host is created.
+
+        `main` receives a started `AsyncCluster` if it is a coroutine function, and a started `Cluster` otherwise. If
+        the process crashes and restarts before `main` has returned, `main` is called again with a new cluster object.
+        Objects that are shared between processes, such as globals and arguments, represent the world outside the
+        cluster.
 
         Args:
-            restart_on: Exceptions of `main` after which the process restarts a second later, as a supervisor would do.
-                Any other exception fails the simulation.
+            restart_on: Exception types that, when raised by `main`, cause the process to be restarted a second later,
+                as a supervisor would do. Any other exception fails the simulation.
 
         Raises:
-            UsageError: The host already runs an application, or is down, or the simulation has not started.
+            UsageError: The host is down or already runs an application, or the simulation has not started.
         """
         self._check_entered()
         if name in self.applications:
@@ -473,12 +489,12 @@ class Simulation:
 
     @property
     def now(self) -> float:
-        """Simulated seconds since the start."""
+        """The simulated time since the start, in seconds."""
         return self.world.now / 1000
 
     def run(self, seconds: float) -> None:
         """
-        Let time pass.
+        Run the simulation for the given number of simulated seconds.
 
         Raises:
             SimulationFailed: An application raised an exception, or a node stopped unexpectedly.
@@ -487,10 +503,12 @@ class Simulation:
 
     def run_until(self, condition: Callable[[], bool], *, seconds: float) -> None:
         """
-        Let time pass until the condition is true. It is checked before every event.
+        Run the simulation until `condition()` is true, for at most `seconds`. The condition is checked before every
+        event.
 
         Raises:
-            SimulationFailed: As for `run`; or the condition did not become true in time.
+            SimulationFailed: The condition did not become true in time, an application raised an exception, or a node
+                stopped unexpectedly.
         """
         if not self._run(seconds, condition):
             what = getattr(condition, "__name__", "") or repr(condition)
@@ -499,7 +517,7 @@ class Simulation:
             )
 
     def after(self, seconds: float, action: Callable[[], Any]) -> None:
-        """Call a function later, for example to cause a fault. It runs between two events of the simulation."""
+        """Schedule `action` to be called after `seconds` of simulated time, for example to inject a fault."""
         self.world.after(round(seconds * 1000), action)
 
     def _run(self, seconds: float, condition: Callable[[], bool] | None) -> bool:
@@ -533,7 +551,7 @@ class Simulation:
 
     @property
     def leader(self) -> str | None:
-        """The name of the current leader, or None."""
+        """The name of the current leader, or None if there is no leader."""
         leader = self.world.leader
         return None if leader is None else leader.name
 
@@ -542,7 +560,7 @@ class Simulation:
         return tuple(self.world.members)
 
     def is_up(self, name: str) -> bool:
-        """Whether all processes of a host run: its member and its application, as far as it has them."""
+        """Return True if every process on the host `name` is running, whether it is a member or an application."""
         return all(process.is_up for process in self._processes(name))
 
     def _processes(self, name: str) -> list[Process]:
@@ -553,15 +571,15 @@ class Simulation:
 
     def crash(self, name: str) -> None:
         """
-        End the processes of a host like a power failure. Unsynced data on its disk is kept, lost or torn.
+        Simulate a power failure on a host. Unsynced data on its disk may be kept, lost or torn.
 
-        Its application runs no more code, not even a `finally` or `except` block. The host stays down until `restart` or
-        `heal`.
+        The host's application runs no further code, not even `finally` or `except` blocks. The host stays down until
+        you call `restart` or `heal`.
         """
         self._end(self._processes(name), lambda process: process.crash())
 
     def kill(self, name: str) -> None:
-        """End the processes of a host like `kill -9`: all written data stays. The rest is as for `crash`."""
+        """Kill a host's processes as `kill -9` would. This is like `crash`, except that all written data survives."""
         self._end(self._processes(name), lambda process: process.kill())
 
     def _end(self, processes: list[Process], end: Callable[[Process], None]) -> None:
@@ -574,12 +592,12 @@ class Simulation:
 
     def restart(self, name: str) -> None:
         """
-        Start the processes of a host that are down. An application starts from the beginning.
+        Restart any of a host's processes that are down. An application starts again from the beginning.
 
-        A member stays down if its disk prevents the start.
+        A member stays down if the state of its disk prevents it from starting.
 
         Raises:
-            UsageError: They all run.
+            UsageError: All of the host's processes are already running.
         """
         if self.is_up(name):
             raise UsageError(f"{name!r} is running: crash it first")
@@ -606,7 +624,7 @@ class Simulation:
             application._begin(process)
 
     def _restart_later(self, process: Process) -> None:
-        """Restart a process after its end by a fault. A client keeps its name."""
+        """Schedule the restart of a process that was stopped by a fault. A restarted client keeps its name."""
         name = process.host
         application = self.applications.get(name)
         run = application._current_run if application is not None else None
@@ -623,12 +641,12 @@ class Simulation:
         self.world.after(RESTART_MS, self._start_application_again, process.host)
 
     def pause(self, name: str) -> None:
-        """Stop the processes of a host like SIGSTOP: the member and the application. The clocks continue."""
+        """Pause a host's member and application as SIGSTOP would. Their clocks keep running."""
         for process in self._processes(name):
             process.pause()
 
     def resume(self, name: str) -> None:
-        """Continue the paused processes of a host."""
+        """Resume the paused processes on a host."""
         for process in self._processes(name):
             process.resume()
 
@@ -640,12 +658,12 @@ class Simulation:
             self.world.cut(to, source)
 
     def isolate(self, name: str) -> None:
-        """Cut a host off from all others."""
+        """Block all messages between the host `name` and every other host."""
         self._processes(name)
         self.world.isolate(name)
 
     def heal(self) -> None:
-        """End all faults, also future ones, and restart processes that are down, except those that closed their node."""
+        """Clear all current and scheduled faults, and restart stopped processes, except those that closed their own node."""
         self._check_entered()
         self._injector.heal()
         for name, process in list(self.world.processes.items()):
@@ -657,11 +675,11 @@ class Simulation:
 
     @property
     def faults(self) -> Counter[str]:
-        """The number of faults of each kind that have had an effect so far."""
+        """The number of faults of each kind that have taken effect so far."""
         return Counter(self._injector.applied)
 
     def digest(self) -> str:
-        """Return a checksum of all random numbers and the order of threads. Equal runs have equal checksums."""
+        """Return a checksum of all random choices and thread switches so far. Identical runs have identical checksums."""
         hash = blake2b(self._scheduler.digest() + self.world.choices.digest(), digest_size=16)
         hash.update(b"%d" % self.world.now)
         return hash.hexdigest()
@@ -669,10 +687,10 @@ class Simulation:
 
 @dataclass(frozen=True)
 class Summary:
-    """The result of `simulate`."""
+    """The totals returned by `simulate`: the number of seeds run, the simulated time and the faults injected."""
 
     seeds: int
-    seconds: float  # simulated time of all runs
+    seconds: float  # the total simulated time of all runs
     faults: Counter[str] = field(default_factory=Counter)
 
 
@@ -680,15 +698,16 @@ def simulate(
     scenario: Callable[[Simulation], Any], *, seeds: Iterable[int] = range(50), **options: Any
 ) -> Summary:
     """
-    Run a scenario once for each seed, each in its own simulation. Stop at the first failure.
+    Run a scenario once for each seed, each time in a new simulation, and stop at the first failure.
 
     Args:
-        scenario: Receives the running simulation. It starts applications, lets time pass, and asserts. It must create
-            everything that it needs, so that runs do not depend on earlier ones.
-        options: As for `Simulation`.
+        scenario: A function that receives the running simulation, starts applications, advances time and makes
+            assertions. It must create everything that it needs, so that no run depends on an earlier one.
+        seeds: The seeds to run.
+        options: Keyword arguments for `Simulation`.
 
     Raises:
-        Exception: The exception of the scenario, with a note that names the seed.
+        Exception: Whatever the scenario raised, with a note that gives the seed.
     """
     count, seconds, faults = 0, 0.0, Counter[str]()
     for seed in seeds:

@@ -1,8 +1,9 @@
-"""Random numbers from one seed, which are recorded.
+"""
+Recorded random numbers, all derived from a single seed.
 
-Each purpose has its own stream. So the removal of one thing (a fault, a client) does not change the random
-numbers of the others, which makes it possible to shrink a failing run. A stream depends only on the seed and its
-name, not on `PYTHONHASHSEED` or on the order in which streams are requested.
+Each purpose has its own stream, so removing one fault or client does not change the random numbers that the others
+receive. This is what makes it possible to shrink a failing run. A stream depends only on the seed and its own name, not
+on `PYTHONHASHSEED` or on the order in which streams are requested.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ T = TypeVar("T")
 
 
 class RandomStream:
-    """The random numbers for one purpose. `drawn` records them as numbers from 0 to 1."""
+    """A random number generator for a single purpose. Every draw is recorded in `drawn` as a float between 0 and 1."""
 
     __slots__ = ("_append", "_next", "drawn")
 
@@ -30,7 +31,7 @@ class RandomStream:
         self._append = self.drawn.append
 
     def random(self) -> float:
-        """Return a number from 0 to less than 1."""
+        """Return a random float in the range [0, 1)."""
         value = self._next()
         self._append(value)
         return value
@@ -39,7 +40,7 @@ class RandomStream:
         return int(self.random() * stop)
 
     def randint(self, low: int, high: int) -> int:
-        """Return an integer from `low` to `high`, both included."""
+        """Return a random integer between `low` and `high`, inclusive."""
         return low + int(self.random() * (high - low + 1))
 
     def uniform(self, low: float, high: float) -> float:
@@ -60,14 +61,14 @@ class RandomStream:
 
 
 class Choices:
-    """All streams of one seed."""
+    """The collection of named random streams that are derived from one seed."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self._streams: dict[str, RandomStream] = {}
 
     def stream(self, name: str) -> RandomStream:
-        """Return the stream with this name. Each call returns the same one."""
+        """Return the random stream with this name, creating it on first use."""
         stream = self._streams.get(name)
         if stream is None:
             self._streams[name] = stream = RandomStream(self.seed, name)

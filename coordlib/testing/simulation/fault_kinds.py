@@ -1,4 +1,4 @@
-"""The kinds of faults, and the random choice of faults for a plan. `faults.py` has their effects."""
+"""The kinds of fault, and the random selection of faults for a plan. Their effects are implemented in `faults.py`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEADER_FAULT_INTERVAL_MS: Final = 12_000
 
 
 class Fault(NamedTuple):
-    """A planned fault. `pick` determines its target and details when it happens. `strength` is from 0 to less than 1."""
+    """A planned fault. `pick` seeds the choice of its target and details, and `strength` is in the range [0, 1)."""
 
     at_ms: int
     kind: str
@@ -36,9 +36,9 @@ class Fault(NamedTuple):
 
 
 class _Kind(NamedTuple):
-    does: str  # its effect
+    does: str  # a description of the effect
     duration_ms_min: int
-    duration_ms_max: int  # the logarithm of the duration is uniform, so short ones are as common as long ones
+    duration_ms_max: int  # durations are log-uniform, so short faults are as common as long ones
     members_min: int = 1
     clients_min: int = 0
 
@@ -125,16 +125,16 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     "kill_client": _Kind("an application is killed", 50, 4000, 1, 1),
     "pause_client": _Kind("an application is paused", 50, 20_000, 1, 1),
 }
-"""All kinds of faults, with their effects."""
+"""Every kind of fault, with a description of its effect."""
 
 SPOILING_KINDS: Final = frozenset({"bit_rot", "latent_rot", "wipe", "swap", "old_copy"})
-"""After these faults, a report of a damaged, wiped or outdated disk is correct."""
+"""The faults after which a member is right to report a damaged, wiped or outdated disk."""
 
 RAFT_KINDS: Final = SPOILING_KINDS | (
     {"fsync_fails", "write_fails", "read_fails", "disk_full", "slow_disk"}
     | {"crash_at_start", "mute_leaders", "return_leader"}
 )
-"""These need members that keep the log themselves."""
+"""The faults that apply only when the members store the log themselves."""
 
 ETCD_KINDS: Final[dict[str, _Kind]] = {
     "etcd_down": _Kind("etcd has no quorum", 200, 6000),
@@ -144,7 +144,7 @@ ETCD_KINDS: Final[dict[str, _Kind]] = {
     "etcd_compacts": _Kind("etcd compacts its history, and ends all watches", 0, 0),
     "etcd_ends_lease": _Kind("etcd ends the lease of the leader too early", 0, 0),
 }
-"""They take the place of `RAFT_KINDS` if the log is in etcd."""
+"""The faults that replace `RAFT_KINDS` when the log is stored in etcd."""
 
 FORMING_KINDS: Final = frozenset(
     {
@@ -184,7 +184,7 @@ MINORITY_KINDS: Final = (
     "cut_link",
     "silent_link",
 )
-"""Faults of one member, its host or one of its links. Applications must go on despite them: see `minority.py`."""
+"""Faults that affect a single member, host or link. Applications must keep working through them: see `minority.py`."""
 
 LEADER_KINDS: Final = tuple(kind for kind in FAULT_KINDS if kind.endswith("_leader"))
 
@@ -199,12 +199,12 @@ def draw_faults(
     kinds: Collection[str] | None = None,
 ) -> tuple[Fault, ...]:
     """
-    Draw the faults of a plan: some kinds, with different frequencies, and enough faults of leaders to change them.
+    Choose a plan's faults at random, using a subset of the kinds and enough leader faults to force several elections.
 
-    There are at least 12 faults a minute.
+    The plan contains at least 12 faults per minute.
 
     Args:
-        kinds: The allowed kinds; None: all.
+        kinds: The kinds to choose from, or None for all of them.
     """
     allowed = [
         kind
@@ -225,7 +225,7 @@ def draw_faults(
     drawn = [draw_fault(stream, stream.choice(lottery), stream.randint(from_ms, to_ms)) for _ in range(count)]
     leader_kinds = [kind for kind in LEADER_KINDS if kind in allowed]
     if leader_kinds:
-        # Spread them evenly: two faults of one leader at the same time change it only once.
+        # Spread them evenly, because two simultaneous faults of one leader cause only one election.
         parts = max(3, span // LEADER_FAULT_INTERVAL_MS)
         for part in range(parts):
             low, high = from_ms + span * part // parts, from_ms + span * (part + 1) // parts
@@ -234,7 +234,7 @@ def draw_faults(
 
 
 def draw_fault(stream: RandomStream, kind: str, at_ms: int) -> Fault:
-    """Draw the target, duration and strength of a fault."""
+    """Create a fault of the given kind with a random target, duration and strength."""
     _, low, high, *_ = FAULT_KINDS.get(kind) or ETCD_KINDS[kind]
     pick, draw, strength = stream.randrange(1 << 30), stream.random(), stream.random()
     duration = round(low * (high / low) ** draw) if low else 0

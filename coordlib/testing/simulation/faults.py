@@ -1,12 +1,13 @@
-"""Apply the faults of a plan to a simulated cluster, and repair them.
+"""
+Injection of planned faults into a simulated cluster, and their repair.
 
-The plan has its faults as plain values, drawn before the run (`fault_kinds.py`). The `pick` of a fault alone determines its
-target when it happens, so the removal of some faults does not change the others (`FaultInjector`).
+A plan's faults are plain values that are drawn before the run (`fault_kinds.py`). Each fault's target is chosen using
+only its own `pick`, so removing some faults does not change the others (`FaultInjector`).
 
-Damage has a limit. At most a minority of the disks is damaged or lost at the same time. Data is lost *silently* (an
-old copy, or damage that looks like an incomplete write) only if all other members have it on disk. README.md says that a
-cluster cannot survive more. Repairs follow docs/operate/incidents.md: wiped or swapped directories are restored, damaged ones
-are read from a mirror, disk space is freed, and stopped processes are restarted.
+Damage is limited to what README.md says a cluster can survive. At most a minority of the disks is damaged or lost at
+once, and data is lost *silently* (through an old copy, or damage that resembles an incomplete write) only if all other
+members have it on disk. Repairs follow docs/operate/incidents.md: wiped or swapped directories are restored, damaged
+ones are read from a mirror, disk space is freed, and stopped processes are restarted.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ RETURN_STEP_MS: Final = 20
 CHECK_MS: Final = 1500
 CHECKS_MAX: Final = 4
 WALL_STEP_MS_MIN: Final = 10_000
-"""The smallest jump of a wall clock that can be measured from a message's delay."""
+"""The smallest wall clock jump that can be distinguished from message delay."""
 BURST_FRAMES_MIN: Final = 2
 
 
 class Marks(Protocol):
-    """Counts the situations that occur."""
+    """A counter of the noteworthy situations that a simulation has reached."""
 
     def hit(self, name: str) -> None: ...
 
@@ -54,7 +55,7 @@ class _MutedLeader(NamedTuple):
 
 
 class _Return:
-    """A leader that will lead again. Replies of some members to its first term are held until then."""
+    """The state of a `return_leader` fault, which delays replies to a leader until it is elected for a second time."""
 
     def __init__(self, name: str, late: Sequence[str], until_ms: int) -> None:
         self.name = name
@@ -62,23 +63,23 @@ class _Return:
         self.until_ms = until_ms
         self.held = [(member, name) for member in late]
         self.cut: list[Pair] = []  # until another member leads
-        self.is_cut_again = False  # when it has returned
+        self.is_cut_again = False  # whether to cut it off again once it is re-elected
         self.delay_ms = 0  # how long the next leader leads before the late replies arrive
-        self.terms: list[int] = []  # the terms that it led
+        self.terms: list[int] = []  # the terms in which it was the leader
 
 
 class FaultInjector:
     """
-    Applies faults to a world, and restarts the processes that they end.
+    An injector that applies faults to a simulated world and restarts the processes that they stop.
 
     Args:
-        on_restart: Called with each process that replaces an ended one.
-        on_end: Called with each ended process.
-        hits_unformed: Whether faults also hit members that have not formed a cluster.
+        on_restart: Called with each process that replaces a stopped one.
+        on_end: Called with each process that stops.
+        hits_unformed: Whether faults may also affect members that have not yet formed a cluster.
 
     Attributes:
-        applied: The number of faults of each kind that had an effect.
-        gone: The members that are down or cut off for good.
+        applied: The number of faults of each kind that have taken effect.
+        gone: The members that are permanently down or cut off.
     """
 
     def __init__(
@@ -103,24 +104,25 @@ class FaultInjector:
         self._epoch = 0  # changes with each repair, which cancels all pending actions
         self._client_serial = 0
         self._clients_gone = 0
-        self._back_ms: dict[str, int] = {}  # planned downtime of a process that is about to end
+        self._back_ms: dict[str, int] = {}  # the planned downtime of each process that is about to stop
         self._absent: set[str] = set()  # members without an automatic restart
-        self._pending_faults: dict[str, str] = {}  # member -> the kind of the fault that will stop it
+        self._pending_faults: dict[str, str] = {}  # member -> the kind of fault that will stop it
         self._preparations: dict[str, Callable[[SimulatedFileSystem], None]] = {}  # run before the next start
-        self._damaged_disks: dict[str, str] = {}  # member -> the kind of the damage on its disk
-        self._own_disks: dict[str, SimulatedFileSystem] = {}  # of members that run on another disk
-        self._is_changed: set[str] = set()  # members whose disk has other content than they wrote
+        self._damaged_disks: dict[str, str] = {}  # member -> the kind of damage on its disk
+        # The original disks of members that were given another.
+        self._own_disks: dict[str, SimulatedFileSystem] = {}
+        self._is_changed: set[str] = set()  # members whose disk content has been replaced
         world.on_end = self.ended
 
     # -- the plan ----------------------------------------------------------------------------------------------------
 
     def schedule(self) -> None:
-        """Schedule all faults. Those in the past happen at once."""
+        """Schedule all planned faults. Any that are already due are applied immediately."""
         for fault in self.faults:
             self._at(fault.at_ms, self._begin, fault)
 
     def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
-        """Apply a fault now. Return whether it had a target. For `MINORITY_KINDS`, the caller may choose that."""
+        """Apply a fault now, and return True if it took effect. `target` may be given only for `MINORITY_KINDS`."""
         chance = RandomStream(fault.pick, fault.kind)
         kind = fault.kind
         begin: Callable[..., bool] = getattr(self, f"_{kind.removesuffix('_leader')}")
@@ -133,7 +135,7 @@ class FaultInjector:
         if self.apply(fault):
             self.applied[fault.kind] += 1
         elif fault.kind in LEADER_KINDS and attempts:
-            # Between two leaders there is no target, which is common after many faults.
+            # There is no target during an election, which is common after other faults, so try again shortly.
             self._later(LEADER_ATTEMPT_MS, self._begin, fault, attempts - 1)
 
     def _at(self, time_ms: int, action: Callable[..., Any], *arguments: Any) -> None:
@@ -151,7 +153,7 @@ class FaultInjector:
     # -- ends and restarts -------------------------------------------------------------------------------------------
 
     def ended(self, process: Process) -> None:
-        """Handle the end of a process. The world calls this."""
+        """Record that a process has stopped, and schedule its restart. Called by the world."""
         world, name = self.world, process.name
         self._on_end(process)
         back_ms = self._back_ms.pop(name, None)
@@ -245,16 +247,16 @@ class FaultInjector:
             self.world.disks[name].repair()
 
     def is_changed(self, name: str) -> bool:
-        """Whether the content of the member's disk was replaced, and the member has not started since."""
+        """Return True if the member's disk content has been replaced and the member has not started since."""
         return name in self._is_changed
 
     # -- repair ------------------------------------------------------------------------------------------------------
 
     def heal(self, keep_dead: Collection[str] = frozenset()) -> None:
         """
-        End all faults, also future ones, and restart stopped processes.
+        Clear all current and scheduled faults, and restart stopped processes.
 
-        The members in `keep_dead` are gone until the next `heal`: every second one is cut off, the others are down.
+        The members in `keep_dead` stay unavailable until the next `heal`. They are alternately crashed and cut off.
         """
         world = self.world
         self._epoch += 1
@@ -291,7 +293,7 @@ class FaultInjector:
             self._replace_client()
 
     def _end_without_restart(self, name: str) -> None:
-        """End a member without an automatic restart."""
+        """Kill a member and prevent it from being restarted automatically."""
         self._absent.add(name)
         process = self.world.processes[name]
         if process.is_up:
@@ -305,7 +307,7 @@ class FaultInjector:
     # -- targets -----------------------------------------------------------------------------------------------------
 
     def _some_member(self, chance: RandomStream, *, may_stand_still: bool = False) -> MemberProcess | None:
-        """Return a random running member with its own disk."""
+        """Return a random running member that is using its own disk, or None if there is none."""
         members = [
             p
             for p in self.world.up_members
@@ -328,10 +330,11 @@ class FaultInjector:
 
     def _has_no_unique_data(self, member: MemberProcess) -> bool:
         """
-        Whether all other members have all data that this member's disk may lose.
+        Return True if every other member has all the data that this member's disk could lose.
 
-        Then every majority has it as well. Nor is its vote needed: all others are in a term in which this member has entries of
-        the leader, so nobody can be elected again in that term or an earlier one.
+        In that case every majority has the data too. The member's vote can also be lost safely: all the others have
+        reached a term in which it has entries from the leader, so there can be no further election in that term or
+        earlier.
         """
         raft = member.raft
         if raft is None or raft.log.last_term != raft.term:
@@ -370,9 +373,9 @@ class FaultInjector:
         return self._cut(fault, [(target.name, name) for name in self.world.members if name != target.name])
 
     def _mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
-        """Mute each new leader in turn. Its entries stay on its own disk, so logs differ across terms (Raft figure 7)."""
+        """Mute each new leader in turn, so that its entries stay on its own disk and the logs diverge (Raft figure 7)."""
         self._mute_next_leader(fault, self.world.now + fault.duration_ms, [])
-        return False  # counts when it mutes a second leader
+        return False  # counted when a second leader is muted
 
     def _mute_next_leader(self, fault: Fault, until_ms: int, muted: list[_MutedLeader]) -> None:
         world = self.world
@@ -391,7 +394,7 @@ class FaultInjector:
             if len(muted) == 1:
                 self.applied[fault.kind] += 1
             muted.append(_MutedLeader(world.now, raft.term, pairs))
-        # Check all the time: the other members learn of a new leader at once.
+        # Check every millisecond, because the other members learn of a new leader immediately.
         self._later(1, self._mute_next_leader, fault, until_ms, muted)
 
     def _deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
@@ -485,7 +488,7 @@ class FaultInjector:
     def _end_block(
         self, take_back: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
     ) -> None:
-        """End a cut or a hold. Count the mark if enough held frames arrive now."""
+        """Lift a cut or a hold, and count `mark` if that releases at least `frames_min` held frames."""
         before = self._frames_held(pairs)
         take_back(pairs)
         if mark and before - self._frames_held(pairs) >= frames_min:
@@ -539,7 +542,7 @@ class FaultInjector:
         if member is not None:
             self._back_ms[member.name] = fault.duration_ms
             member.crash_within(round(5 * 100**fault.strength), chance)
-        return False  # counts when it happens
+        return False  # counted when the crash occurs
 
     def _crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
         effects = chance.randint(0, 8)
@@ -583,7 +586,7 @@ class FaultInjector:
         member = self._some_member(chance)
         if member is None:
             return False
-        # Alone, a member leaves when newer code replaces it.
+        # A member leaves without its application when it is replaced by a newer version.
         leaving = [member] if chance.random() < 0.25 else self.world.on_host(member.name)
         for process in leaving:
             if process.is_up:
@@ -600,10 +603,11 @@ class FaultInjector:
 
     def _return(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         """
-        Let member A lead, then B, then A again. Replies of other members to A's first term arrive only then.
+        Move the leadership from member A to B and back to A, and only then deliver replies from A's first term.
 
-        In some cases, A and one of these members are cut off until B leads, so B replaces the entries that they agreed on.
-        In other cases, A is cut off again when it returns. The late replies arrive when another member already leads.
+        In one variant, A and one of the late members are cut off until B leads, so that B overwrites the entries they
+        agreed on. In another, A is cut off again once re-elected, and the late replies arrive after another member has
+        taken over.
         """
         raft = target.raft
         others = [name for name in self.world.members if name != target.name]
@@ -659,7 +663,7 @@ class FaultInjector:
         self.world.mend_all(state.cut)
 
     def _cut_again(self, state: _Return, term: int) -> None:
-        """Cut the leader off. It receives only the late replies, once another member leads."""
+        """Cut the re-elected leader off, so that it receives only the late replies, after another member has taken over."""
         state.is_cut_again = False
         state.terms.append(term)
         rest = [name for name in self.world.members if name != state.name and name not in state.late]
@@ -711,7 +715,7 @@ class FaultInjector:
     def _end_suspension(self, processes: list[Process], pairs: list[Pair], wall_step_ms: int) -> None:
         self.world.mend_all(pairs)
         for process in processes:
-            # The monotonic clock continued. The wall clock was set again, with a small error.
+            # The monotonic clock kept running, whereas the wall clock was reset with a small error.
             process.wall_offset += wall_step_ms
             process.resume()
 
@@ -744,7 +748,7 @@ class FaultInjector:
         return True
 
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
-        """Count the mark if the leader has learned of the jump of a wall clock."""
+        """Count `step_wall_told` once the leader has detected the jump in this process's wall clock."""
         leader = self.world.leader
         if leader is not None and leader.service.term and process.is_up:
             measured = leader.service.log_clock._walls.get(process.name)
@@ -772,9 +776,9 @@ class FaultInjector:
         return True
 
     def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
-        """Count the mark if the process has measured more or less time than has passed."""
+        """Count `drift_felt` once the time measured by the process differs from the time that has really passed."""
         passed, measured = process.turned_at_ms - since_ms, process.turn_clock_ms - shown_ms
-        if passed > 0 and abs(measured - passed) > 1:  # 1: rounding to whole milliseconds
+        if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
             self._hit("drift_felt")
         elif checks_left and process.is_up:
             self._later(CHECK_MS, self._check_drift, process, since_ms, shown_ms, checks_left - 1)
@@ -794,7 +798,7 @@ class FaultInjector:
             self._expect_failure(fault, member)
             code = errno.ENOSPC if operation == "pwrite" and fault.strength < 0.3 else errno.EIO
             member.fs.fail(operation, error=code, skip=chance.randint(0, 20))
-        return False  # counts when it stops the member
+        return False  # counted when it stops the member
 
     def _fsync_fails(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         return self._fails(fault, chance, "datasync", target)
@@ -859,7 +863,7 @@ class FaultInjector:
         member = self._some_member(chance)
         if member is not None:
             self._attempt_rot(fault, chance, member, COPY_ATTEMPTS)
-        return False  # counts when it happens
+        return False  # counted when the damage is done
 
     def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
         if not member.is_up or member.name in self._damaged_disks or not self._may_damage(member.name):
@@ -873,7 +877,7 @@ class FaultInjector:
         self._back_ms[name] = fault.duration_ms
         self._damaged_disks[name] = fault.kind
         member.kill()
-        # A start does not read all events: damage to them is `latent_rot`.
+        # Not all events are read on startup, so damage to them is left to `latent_rot`.
         paths = [
             path for path in disk.paths() if not path.endswith(("/lock", ".events")) and disk.content(path)
         ]
@@ -887,7 +891,7 @@ class FaultInjector:
         segments = [path for path in disk.paths() if path.endswith(".log")]
         snapshots = [path for path in disk.paths() if path.endswith(".snap") and disk.content(path)]
         events = [path for path in disk.paths() if path.endswith(".events")]
-        # The last segment is empty, the one before it is being written; so is the last file of events.
+        # Skip the last segment, which is empty, and the segment and event file that are being written.
         paths = snapshots + segments[:-2] + events[:-1]
         if not paths:
             return False

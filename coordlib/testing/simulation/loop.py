@@ -1,7 +1,8 @@
-"""An asyncio event loop in virtual time: the real asyncio loop on a simulated thread, without sockets.
+"""
+An asyncio event loop that runs in virtual time, on a simulated thread and without sockets.
 
-Tasks, timers, timeouts, task groups, `to_thread` and `call_soon_threadsafe` are the real ones. Only the wait for the
-next event is simulated. Calls that would leave the simulation are refused.
+Tasks, timers, timeouts, task groups, `to_thread` and `call_soon_threadsafe` are asyncio's own. Only the wait for the
+next event is simulated. Calls that would reach outside the simulation raise `NotSimulated`.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ __all__ = ["SimulatedEventLoop"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-TURNS_MAX: Final = 200  # turns without a wait before a millisecond passes, so that a loop of `sleep(0)` does not stop the time
-FORGOTTEN_MS: Final = 1000  # after this time, an exception that nobody retrieved counts as forgotten
+# Iterations without a wait before time is advanced, so that `sleep(0)` loops cannot freeze it.
+TURNS_MAX: Final = 200
+FORGOTTEN_MS: Final = 1000  # an exception that is not retrieved within this time counts as forgotten
 
 
 class _Task(asyncio.Task[T]):
@@ -46,7 +48,7 @@ class _Future(asyncio.Future[T]):
 
 
 class _ThreadPerCall(concurrent.futures.Executor):
-    """An executor with a thread for each call, so that the number of threads does not depend on the machine."""
+    """An executor that starts a new thread for each call, so that its behaviour does not depend on the CPU count."""
 
     def submit(
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -68,7 +70,7 @@ class _ThreadPerCall(concurrent.futures.Executor):
 
 
 class _Selector:
-    """Replaces the loop's selector. It waits only for `wake` and for the time."""
+    """A replacement for the event loop's selector, which waits only for a timeout or a call to `wake`."""
 
     def __init__(self, scheduler: ThreadScheduler) -> None:
         self._scheduler = scheduler
@@ -97,11 +99,11 @@ class _Selector:
             self._scheduler.wake(self._waiter)
 
     def close(self) -> None:
-        """Do nothing: nothing is open."""
+        """Do nothing, because this selector holds no resources."""
 
 
 class SimulatedEventLoop(asyncio.BaseEventLoop):
-    """Runs on the simulated thread that calls `run_until_complete`. `time()` is the clock of its process."""
+    """An event loop that runs on the calling simulated thread, and takes its time from that thread's process."""
 
     _clock_resolution: float
 
@@ -122,7 +124,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
     # -- methods that the base class calls
 
     def _process_events(self, events: tuple[()]) -> None:
-        """Do nothing: there are no I/O events."""
+        """Do nothing, because a simulated loop has no I/O events."""
 
     def _write_to_self(self) -> None:
         self._selector.wake()
@@ -150,7 +152,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
             self._failed.append((self._scheduler.world.now, task))
 
     def forgotten_error(self) -> BaseException | None:
-        """Return an exception of a task that nobody has retrieved in time."""
+        """Return the exception of a failed task that has gone unretrieved for too long, or None if there is none."""
         now = self._scheduler.world.now
         for at, task in self._failed:
             if task._log_traceback and (now - at >= FORGOTTEN_MS or self.is_closed()):
@@ -169,7 +171,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
             raise
 
     def _end_tasks(self) -> None:
-        """End all tasks where they are, as if the process were killed."""
+        """Stop all unfinished tasks wherever they are suspended, as if the process had been killed."""
         with warnings.catch_warnings():
             # Coroutines that the tasks would have awaited next.
             warnings.filterwarnings(
@@ -188,7 +190,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         self._unfinished.clear()
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Do nothing: each call has its own thread, which ends with it."""
+        """Do nothing, because each executor call has its own thread, which exits when the call returns."""
 
     def close(self) -> None:
         self._default_executor = None

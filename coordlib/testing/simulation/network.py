@@ -1,12 +1,13 @@
-"""The simulated network: a `FrameTransport` on virtual wires.
+"""
+The simulated network, which implements `FrameTransport` over virtual wires.
 
-A link is a connection that a transport keeps open. After a loss, the transport dials again, and the link gets a new
-wire. Frames of one wire arrive in order. When the wire breaks, its frames are lost, or arrive late, as if a busy
-receiver read an old socket after a new one. Copies, replays and damage happen below the encryption, which must
-detect them.
+A link is a connection that a transport keeps open. If the connection is lost, the transport redials and the link gets a
+new wire. Frames on one wire arrive in order. When a wire breaks, its frames are either lost or arrive late, as if a
+busy receiver had read an old socket after a new one. Duplication, replay and corruption occur below the encryption
+layer, which must detect them.
 
-`Network` decides when events happen, and which processes cannot reach each other (`Network.blocked`). In a cut or a hold, the
-name of a member stands for its host: the member and its application.
+`Network` schedules events and tracks which processes cannot reach each other (`Network.blocked`). In a cut or a hold, a
+member's name refers to its whole host, meaning both the member and its application.
 """
 
 from __future__ import annotations
@@ -41,31 +42,31 @@ from coordlib.wire.keys import ClusterKeys, generate_secret
 __all__ = ["Link", "Network", "NetworkHost", "SimulatedTransport", "Wire", "application_name"]
 
 RECORDED_MAX: Final = 256
-"""Frames to keep for replays, for each pair of processes in each direction."""
+"""The number of frames kept for replay, per pair of processes and direction."""
 
 INBOX_MAX: Final = 3000
-"""Frames that a paused process accepts before its peers' queues fill up."""
+"""The number of frames that a paused process accepts before its peers' queues start to fill."""
 
 KEEPALIVE_MS: Final = 700
-"""Time until a connection with a silent peer is closed."""
+"""The time after which a connection to a silent peer is closed."""
 
 AT_ONCE_MAX = 20_000
-"""Maximum number of events at one moment. More are an endless loop."""
+"""The maximum number of events at a single instant. Exceeding it is treated as an infinite loop."""
 NAMED_LAST = 10
 
 Pair = tuple[str, str]
-"""Names of two processes: from, to."""
+"""The names of a sending and a receiving process, in that order."""
 
 _frame_received = tuple.__new__  # like `FrameReceived(...)`, but faster: used for every frame
 
 
 def application_name(host: str) -> str:
-    """Return the name of the process of the application on a member's host."""
+    """Return the process name of the application that runs on a member's host."""
     return f"{host}-app"
 
 
 class NetworkHost(Protocol):
-    """A process, as the network sees it."""
+    """The interface through which the simulated network uses a process."""
 
     name: str
     host: str
@@ -80,7 +81,7 @@ class NetworkHost(Protocol):
 
 
 class Link:
-    """A connection that a transport keeps open."""
+    """A logical connection to an endpoint, which a transport re-establishes whenever it is lost."""
 
     __slots__ = ("dialer", "endpoint", "id", "is_wanted", "lane", "wire")
 
@@ -94,7 +95,7 @@ class Link:
 
 
 class Wire:
-    """One connection of a link. Direction 0 is from the dialer to the listener, 1 the opposite."""
+    """One established connection of a link. Direction 0 runs from the dialer to the listener, and 1 is the reverse."""
 
     __slots__ = (
         "arrivals",
@@ -161,7 +162,7 @@ class SimulatedTransport:
         self._receive(ConnectionUp(link.id))
 
     def reset(self, link: Link) -> None:
-        """Lose a connection and some of its frames in transit. The transport dials again."""
+        """Break a connection, losing some of the frames in transit, and schedule a reconnection."""
         if link.wire is None:
             return
         self._disconnect(link)
@@ -191,7 +192,7 @@ class SimulatedTransport:
             wire.link.dialer.reset(wire.link)
 
     def close(self, *, is_silent: bool = False) -> None:
-        """Close all connections of an ended process. Its peers notice at once, or by a timeout if `is_silent`."""
+        """Close all of a stopped process's connections. Peers notice promptly, or only after a timeout if `is_silent`."""
         world = self.world
         for endpoint in [e for e, transport in world.listeners.items() if transport is self]:
             del world.listeners[endpoint]
@@ -239,7 +240,7 @@ class SimulatedTransport:
         in_transit[direction] += 1
         world.trace = crc32(event.frame, world.trace)
         draw = world.network_chance.random()
-        # One random number decides both: a very small one makes something rare happen, and it also selects the delay.
+        # A single random number selects the delay and, if it is very small, also triggers a rare event.
         at = world.now + self.process.lag_ms + (world.delays[int(draw * QUANTILES)] if wire.is_remote else 0)
         if at < arrivals[direction]:
             at = arrivals[direction]
@@ -257,7 +258,7 @@ class SimulatedTransport:
         if not process.is_up:
             return
         if not wire.is_up:
-            # The connection has ended. The frame is lost, or it is only late.
+            # The connection has closed, so the frame is either lost or delivered late.
             if world.network_chance.random() < world.network.late_chance and (
                 wire.pairs[direction] not in world.blocked
             ):
@@ -277,11 +278,11 @@ class SimulatedTransport:
 
     @property
     def is_full(self) -> bool:
-        """Whether the process is paused and accepts no more frames."""
+        """True if the process is paused and its inbox cannot accept any more frames."""
         return self.process.is_paused and len(self.inbox) >= INBOX_MAX
 
     def let_through(self, wire: Wire, direction: int) -> None:
-        """Deliver all held frames in order."""
+        """Deliver, in order, all the frames that are held on one direction of `wire`."""
         events = wire.held[direction]
         wire.in_transit[direction] -= len(events)
         self.inbox.extend(events)
@@ -305,7 +306,7 @@ class SimulatedTransport:
     def _interfere(
         self, wire: Wire, direction: int, to: SimulatedTransport, event: FrameReceived, at: int
     ) -> FrameReceived:
-        """Let a rare event change a frame. Return the frame that arrives instead."""
+        """Randomly duplicate, replay or corrupt a frame, and return the frame to deliver in place of `event`."""
         world = self.world
         chance, network, counts = world.network_chance, world.network, world.counts
         draw = chance.random() * world.rare_chance
@@ -340,16 +341,17 @@ class SimulatedTransport:
 
 class Network:
     """
-    Time, random numbers, connections and settings around the processes.
+    The environment of the simulated processes: virtual time, random numbers, connections and settings.
 
-    Time is in whole milliseconds. All events of a moment come first. Then each process that they have woken has one turn.
+    Time advances in whole milliseconds. At each instant, all due events run first, and then each process that they woke
+    takes one turn.
 
     Attributes:
-        fatal: Members that stopped with an unexpected error.
-        stopped: Members that stopped with an expected error, and when. See `expect`.
-        blocked: Pairs whose first process cannot reach the second, because of a cut or a hold.
-        counts: Counts of frames that were lost, repeated, damaged and so on.
-        trace: Checksum of all sent frames. Equal runs have equal checksums.
+        fatal: The members that stopped with an unexpected error.
+        stopped: The members that stopped with an expected error, and when they did so. See `expect`.
+        blocked: The pairs in which the first process cannot reach the second, because of a cut or a hold.
+        counts: The numbers of frames that were refused, duplicated, corrupted and so on.
+        trace: A checksum of all frames sent. Identical runs have identical checksums.
     """
 
     def __init__(
@@ -376,7 +378,7 @@ class Network:
         self.network_chance = self.choices.stream("network")
         self.disk_chance = self.choices.stream("disk")
         self.now = 0
-        # Each process draws one of each at its start.
+        # Each process picks one timing and one tuning at random when it starts.
         self.timings = tuple(timings) or (timing or Timing(),)
         self.tunings = tuple(tunings) or (tuning or Tuning(),)
         self.timing, self.tuning = self.timings[0], self.tunings[0]
@@ -411,7 +413,7 @@ class Network:
         self.on_end: Callable[[Any], None] | None = None
 
     def set_surroundings(self, network: NetworkProfile, disk: DiskProfile) -> None:
-        """Set the quality of network and disks, from now on."""
+        """Set the network and disk profiles to use from now on."""
         self.network, self.disk = network, disk
         self.delays = quantiles(
             network.delay_ms_min,
@@ -442,10 +444,10 @@ class Network:
 
     def run(self, duration_ms: int, until: Callable[[], bool] | None = None) -> bool:
         """
-        Let time pass. With `until`, stop when it is true, and return whether it is.
+        Run the simulation for `duration_ms`, or until `until()` is true. Return False only if `until` is still false.
 
         Raises:
-            Violation: The events of one moment never end.
+            Violation: An endless series of events occurred without time advancing.
         """
         end = self.now + duration_ms
         heap, ready, pop = self._heap, self.ready, heapq.heappop
@@ -482,19 +484,19 @@ class Network:
     # -- random numbers ----------------------------------------------------------------------------------------------
 
     def number_start(self, name: str) -> int:
-        """Return the number of this start of a process, from 1 on."""
+        """Count a start of the process `name`, and return how many times it has now been started."""
         self._starts[name] += 1
         return self._starts[name]
 
     def delay(self) -> int:
-        """Return the delay of a frame."""
+        """Return a random network delay for one frame, in milliseconds."""
         return self.delays[int(self.network_chance.random() * len(self.delays))]
 
     def write_delay(self) -> int:
         return self.write_delays[int(self.disk_chance.random() * len(self.write_delays))]
 
     def expect(self, name: str, *kinds: type[CoordError]) -> None:
-        """Accept these errors of a member, because a fault may cause them. Without errors: accept none from now on."""
+        """Allow a member to stop with the given error types, which a fault may cause. With no types, clear the list."""
         self._expected[name] = (*self._expected.get(name, ()), *kinds) if kinds else ()
 
     def note_error(self, name: str, error: CoordError) -> None:
@@ -506,7 +508,7 @@ class Network:
     # -- cuts and holds ----------------------------------------------------------------------------------------------
 
     def on_host(self, name: str) -> list[Any]:
-        """Return the latest processes of a host, whether they run or not. A member comes first."""
+        """Return the most recent processes on a host, whether running or not, with the member first."""
         return [self.processes[each] for each in self._names_on(name) if each in self.processes]
 
     def _names_on(self, name: str) -> tuple[str, ...]:
@@ -516,42 +518,45 @@ class Network:
         return [pair for one, other in pairs for pair in product(self._names_on(one), self._names_on(other))]
 
     def is_apart(self, one: str, other: str) -> bool:
-        """Whether the two processes cannot connect to each other."""
+        """Return True if traffic between the two processes is blocked in either direction."""
         return (one, other) in self.blocked or (other, one) in self.blocked
 
     def cut(self, source: str, to: str) -> None:
-        """Block messages from one host to the other. Their connections end after some time."""
+        """Block messages from the host `source` to the host `to`. Their connections time out after a while."""
         self.cut_all([(source, to)])
 
     def cut_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
-        """Cut several pairs. A pair that is cut twice must be restored twice."""
+        """
+        Block messages for each (source, destination) pair. Cuts are counted, so a pair cut twice must be restored
+        twice.
+        """
         self.cuts.update(pairs if spares_applications else self._of_processes(pairs))
         self.blocked.update(self.cuts)
         self.after(KEEPALIVE_MS, self._reset_cut_links)
 
     def mend_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
-        """Undo one cut of each pair."""
+        """Undo one cut for each (source, destination) pair."""
         self._undo(self.cuts, pairs if spares_applications else self._of_processes(pairs))
 
     def hold_all(self, pairs: Iterable[Pair]) -> None:
-        """Hold messages back. Nothing is lost, and the connections stay open."""
+        """Delay all messages for each (source, destination) pair. Nothing is lost, and the connections stay open."""
         self.holds.update(self._of_processes(pairs))
         self.blocked.update(self.holds)
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
-        """Undo one hold of each pair. Held messages arrive at once."""
+        """Undo one hold for each (source, destination) pair, and deliver the messages that are no longer blocked."""
         self._undo(self.holds, self._of_processes(pairs))
 
     def isolate(self, name: str) -> None:
         self.cut_all(self.pairs_around(name))
 
     def pairs_around(self, name: str) -> list[Pair]:
-        """Return all pairs with this host, in both directions."""
+        """Return the (source, destination) pairs between the host `name` and every other host, in both directions."""
         others = [other for other, process in self.processes.items() if name != other == process.host]
         return [(name, other) for other in others] + [(other, name) for other in others]
 
     def heal(self) -> None:
-        """End all cuts and holds."""
+        """Remove all cuts and holds, and deliver any held frames."""
         self.cuts.clear()
         self.holds.clear()
         self.blocked.clear()
@@ -567,7 +572,7 @@ class Network:
         self.let_through()
 
     def let_through(self) -> None:
-        """Deliver all held frames that are no longer blocked, in the order of sending."""
+        """Deliver all held frames that are no longer blocked, in the order in which they were sent."""
         for wire in list(self.held):
             is_left = False
             for direction, receiver in enumerate((wire.listener, wire.link.dialer)):
@@ -588,7 +593,7 @@ class Network:
                 link.dialer.reset(link)
 
     def links(self) -> list[Link]:
-        """Return all open links."""
+        """Return all links that are currently connected."""
         return [
             link
             for process in self.processes.values()
@@ -597,14 +602,14 @@ class Network:
         ]
 
     def reset_some_link(self, chance: RandomStream | None = None) -> None:
-        """Reset one connection, as when a router restarts."""
+        """Reset one randomly chosen connection, as a router restart might."""
         links = [link for link in self.links() if link.dialer.process.is_up]
         if links:
             link = (chance or self.choices.stream("faults")).choice(links)
             link.dialer.reset(link)
 
     def reset_links_of(self, name: str) -> int:
-        """Reset all connections of a process, and return their number."""
+        """Reset all connections of the process `name`, and return how many there were."""
         links = [link for link in self.links() if link.wire is not None and name in link.wire.pairs[0]]
         for link in links:
             link.dialer.reset(link)
@@ -623,7 +628,7 @@ def _record(records: dict[tuple[str, str], list[bytes]], pair: tuple[str, str], 
 
 @lru_cache(maxsize=1)
 def _foreign_frame() -> bytes:
-    """Return the handshake of a member of another cluster with another secret."""
+    """Return a handshake frame from a member of a different cluster with a different secret."""
     keys = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size),), "elsewhere")
     identity = ChannelIdentity("elsewhere", "n1", 1, True, bytes(16))
     return Initiator(keys, identity, expected_peer="n2", random_bytes=bytes).hello()

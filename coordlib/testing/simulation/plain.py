@@ -1,9 +1,10 @@
-"""Connections without encryption: the production channel code without the cost of its cipher.
+"""
+Unencrypted connections, which run the production channel code without the cost of its cipher.
 
-Handshakes, sessions, key ids, counters and replay windows are the production ones. Only the cipher is replaced. The
-plaintext stays readable, and its authentication tag is a checksum of the message and the additional data (session,
-sender, receiver, direction, number of the message). This detects damage, replays, and frames of other sessions or
-clusters. It does not protect against forgery, which the simulation does not have.
+Handshakes, sessions, key ids, counters and replay windows all use the production code. Only the cipher is replaced: the
+plaintext stays readable, and the authentication tag is a checksum of the message and its additional data (session,
+sender, receiver, direction and message number). This detects corruption, replays, and frames from other sessions or
+clusters. It does not protect against forgery, which is not simulated.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ CLUSTER: Final = "simulated"
 
 
 class _Checksum:
-    """Stands in for `AESGCM`."""
+    """A stand-in for `AESGCM` that appends a checksum instead of encrypting."""
 
     def encrypt(self, nonce: bytes, data: bytes, aad: bytes) -> bytes:
         return data + crc32(data, crc32(aad)).to_bytes(TAG_SIZE)
@@ -54,7 +55,7 @@ class _PlainResponder(Responder):
 
 
 class PlainLinks(Links):
-    """Production links over connections with checksums instead of encryption."""
+    """A variant of `Links` whose connections use checksums instead of encryption."""
 
     initiator_type = _PlainInitiator
     responder_type = _PlainResponder

@@ -1,9 +1,10 @@
-"""The processes of a simulated cluster: members and clients, each a production kernel with its driver's code.
+"""
+The member and client processes of a simulated cluster, each running a production kernel and its driver's code.
 
-A process gets its clock, disk and network from the world. The world also decides when things happen.
+A process gets its clock, disk and network from the world, which also schedules its turns.
 
-Applications run only in clients. A member's host may have one of them, `MemberProcess.application`. Every other client has a
-host of its own.
+Applications run only in clients. A member's host may have one client, `MemberProcess.application`, and every other
+client has a host of its own.
 """
 
 from __future__ import annotations
@@ -83,9 +84,10 @@ def cluster_keys() -> ClusterKeys:
 
 class RunningOperation:
     """
-    Runs an operation of the API in a simulated process. `result` or `error` is set at its end.
+    An API operation that is running in a simulated process. Either `result` or `error` is set when it finishes.
 
-    It replaces `coordlib.ops.request.run`. No thread waits: the operation continues where its requests end.
+    This replaces `coordlib.ops.request.run`. Instead of blocking a thread, the operation is resumed whenever one of its
+    requests completes.
     """
 
     def __init__(
@@ -99,7 +101,7 @@ class RunningOperation:
         self.error: CoordError | CancelledError | None = None
         self.is_done = False
         self.request: Request | None = None  # the request that it waits for
-        self._group: dict[Request, int] = {}  # or those of a Together, with their places
+        self._group: dict[Request, int] = {}  # or the requests of a Together, with their indexes
         self._outcomes: list[StepResult] = []
         self._generator = generator
         self._done = done
@@ -107,7 +109,7 @@ class RunningOperation:
         self._advance(lambda: next(generator))
 
     def abandon(self) -> None:
-        """Its process has ended: its detached requests are not sent."""
+        """Unwind the operation after its process has stopped, without sending any of its clean-up requests."""
         try:
             step = self._generator.throw(KeyboardInterrupt)
             while True:
@@ -120,10 +122,11 @@ class RunningOperation:
 
     def cancel(self) -> None:
         """
-        Cancel it, as `arun` does if its task is cancelled, or `run` at Ctrl-C. If it has ended, do nothing.
+        Cancel the operation, as `arun` does on task cancellation and `run` does on Ctrl-C. Do nothing if it has
+        finished.
 
-        It ends with a CancelledError, at once or after the exits of its `with` blocks. An operation that catches the error
-        goes on.
+        The operation fails with CancelledError once its `with` blocks have exited, unless it catches the error and
+        continues.
         """
         if not self.is_done:
             self.request = None
@@ -179,7 +182,7 @@ class RunningOperation:
             self.process.submit(step)
 
     def _do(self, step: Do) -> Any:
-        """I/O of the application takes no simulated time. An operation can add pauses."""
+        """Run the application's I/O for a `Do` step, which takes no simulated time, and return the operation's next step."""
         try:
             result = step.run()
         except Exception as error:
@@ -187,7 +190,7 @@ class RunningOperation:
         return self._generator.send(result)
 
     def _begin_together(self, together: Together) -> bool:
-        """Whether there is something to wait for."""
+        """Start all the steps of `together`, and return True if any request is still outstanding."""
         self._group, self.request = {}, None
         self._outcomes = [Failure(CoordError("not yet"))] * len(together.steps)
         for place, step in enumerate(together.steps):
@@ -204,7 +207,7 @@ class RunningOperation:
         return bool(self._group)
 
     def _continue_at(self, request: Request, at_ms: int) -> None:
-        """Continue when the process's clock shows this time, unless the request ends before."""
+        """Resume the operation when the process's clock reaches `at_ms`, unless `request` completes first."""
         process = self.process
         world = process.world
 
@@ -230,7 +233,7 @@ class RunningOperation:
 
 
 class _OperationsOnly:
-    """A `Node` without the part that only handles use. A type checker takes that part as given."""
+    """A base for partial `Node` implementations, which makes type checkers accept the attributes that they omit."""
 
     if TYPE_CHECKING:
 
@@ -239,7 +242,7 @@ class _OperationsOnly:
 
 @dataclass(frozen=True)
 class ImpatientNode(_OperationsOnly):
-    """A node with a short request timeout, for operations of the API."""
+    """A minimal `Node` for running API operations with a short request timeout."""
 
     clock: Callable[[], int]
     request_timeout_ms: int
@@ -249,22 +252,22 @@ class ImpatientNode(_OperationsOnly):
 
     @property
     def maps(self) -> CopiedMaps:
-        """It has no sequential maps."""
+        """An empty collection, because this node keeps no copies of sequential maps."""
         return CopiedMaps()
 
 
 class Guest(Protocol):
-    """The code of an application in a simulated process, on its own threads (application.py)."""
+    """The interface to application code that runs on its own threads in a simulated process (see application.py)."""
 
     def visited(self) -> AbstractContextManager[None]:
-        """The node thread calls the application's callbacks within this."""
+        """Return the context manager within which the node thread must call the application's callbacks."""
 
     def resumed(self) -> None:
-        """The process continues after a pause."""
+        """Notify the application that its process has resumed after a pause."""
 
 
 class SimulatedProcess(BaseDriver[Any]):
-    """A node with its clock and its transport. Its turns are those of the real driver's loop."""
+    """A simulated node with its own clock and transport. Each turn runs one iteration of the real driver's loop."""
 
     world: Network
     name: str
@@ -291,7 +294,7 @@ class SimulatedProcess(BaseDriver[Any]):
         self.offset = chance.randint(0, 10_000_000)
         error, wall_error = world.clock.rate_error_permille_max, world.clock.wall_offset_ms_max
         drawn = chance.randint(-error, error)
-        # Often an extreme: a missing margin shows between the fastest and the slowest allowed clock.
+        # Favour the extremes, because a missing safety margin shows between the fastest and slowest allowed clocks.
         self.rate = 1000 + (drawn if 2 * abs(drawn) <= error else error if drawn > 0 else -error)
         self.wall_offset = chance.randint(-wall_error, wall_error)
         self.wall_rate = 1000
@@ -299,7 +302,7 @@ class SimulatedProcess(BaseDriver[Any]):
         self.write_slow_ms = 0  # the extra time of each durable write
         self._questions = deque()
         self._is_ready = False  # whether it has a turn at this moment
-        self._due = 0  # its next turn is not later
+        self._due = 0  # the latest time for its next turn
         self._timer_at = -1  # when the world calls `_on_timer`; -1: never
         self._busy_until = 0
         self._stopped_at = 0  # the beginning of the pause
@@ -320,22 +323,22 @@ class SimulatedProcess(BaseDriver[Any]):
         self.events: list[LogEvent] = []
 
     def clock(self) -> int:
-        """The time of this process's monotonic clock."""
+        """Return the reading of this process's monotonic clock, in milliseconds."""
         return self.offset + (self.world.now + self.lag_ms) * self.rate // 1000
 
     def wall_clock(self) -> int:
-        """The time of this machine's wall clock."""
+        """Return the reading of this process's wall clock, in milliseconds since 1970."""
         return WALL_MS + self.wall_offset + (self.world.now + self.lag_ms) * self.wall_rate // 1000
 
     def set_rate(self, rate: int) -> None:
-        """Change the rate of the monotonic clock, in per mille."""
+        """Set the rate of the monotonic clock in parts per thousand, where 1000 is exact."""
         now = self.world.now
         self.offset += now * self.rate // 1000 - now * rate // 1000
         self.rate = rate
         self.wake()  # its deadline is now at another world time
 
     def set_wall_rate(self, rate: int) -> None:
-        """Change the rate of the wall clock, in per mille."""
+        """Set the rate of the wall clock in parts per thousand, where 1000 is exact."""
         now = self.world.now
         self.wall_offset += now * self.wall_rate // 1000 - now * rate // 1000
         self.wall_rate = rate
@@ -382,7 +385,7 @@ class SimulatedProcess(BaseDriver[Any]):
             self.world.at(at, self._on_timer, at)
 
     def _on_timer(self, at: int) -> None:
-        # Deadlines mostly move to later. So there is one timer for each process, which is set again when it fires.
+        # Deadlines usually move later, so each process has a single timer that is re-armed when it fires.
         if at != self._timer_at:
             return
         self._timer_at = -1
@@ -394,7 +397,7 @@ class SimulatedProcess(BaseDriver[Any]):
             self.wake()
 
     def leave(self, patience_ms: int = 3000) -> None:
-        """Close the node cleanly. A client ends its session, and a member hands over the leadership."""
+        """Begin a clean shutdown, in which a client closes its session and a leader hands over its leadership."""
         if self.is_up and not self._is_closing:
             self._is_closing = True
             now = self.clock()
@@ -402,7 +405,7 @@ class SimulatedProcess(BaseDriver[Any]):
             self.wake()
 
     def take_turn(self) -> None:
-        """One turn of `BaseDriver._loop`."""
+        """Run one iteration of the driver's main loop, as `BaseDriver._loop` does."""
         self._is_ready = False
         if self.is_paused or not self.is_up:
             return
@@ -450,13 +453,13 @@ class SimulatedProcess(BaseDriver[Any]):
         self.events += events
 
     def pause(self) -> None:
-        """Pause the process, as SIGSTOP does. Its input waits."""
+        """Pause the process as SIGSTOP would. Incoming frames are queued until it resumes."""
         if not self.is_paused:
             self.is_paused = True
             self._stopped_at = self.world.now
 
     def resume(self) -> None:
-        """Continue. The waiting input is handled before any timer."""
+        """Resume a paused process. Its queued input is handled before any timer fires."""
         if not self.is_paused or not self.is_up:
             return
         self.is_paused = False
@@ -465,7 +468,7 @@ class SimulatedProcess(BaseDriver[Any]):
         self.world.let_through()
 
     def end(self, *, is_silent: bool = False) -> None:
-        """End at once. With `is_silent`, the other ends of its connections do not notice."""
+        """Stop the process immediately. If `is_silent` is true, its peers notice only when their connections time out."""
         if not self.is_up:
             return
         self.is_up = False
@@ -475,7 +478,7 @@ class SimulatedProcess(BaseDriver[Any]):
             self.world.on_end(self)
 
     def _abandon(self) -> None:
-        """The process has ended. Drop its unfinished work."""
+        """Discard any unfinished work after the process has stopped."""
 
     def crash(self) -> None:
         self.end(is_silent=True)
@@ -513,7 +516,7 @@ class _Storage(SegmentStorage):
 
 
 class _SlowWriter:
-    """A writer of snapshots whose writes take simulated time."""
+    """A snapshot writer whose writes take simulated time."""
 
     def __init__(self, writer: SnapshotWriter, process: MemberProcess, index: int) -> None:
         self._writer = writer
@@ -537,7 +540,7 @@ class _SlowWriter:
 
 
 class _ProcessWatcher:
-    """A `system.ProcessWatcher` that sees the application of a simulated host."""
+    """A simulated `system.ProcessWatcher`, which monitors the application process on one host."""
 
     def __init__(self, world: Network, host: str) -> None:
         self._world = world
@@ -561,7 +564,7 @@ class _ProcessWatcher:
 
 
 class MemberProcess(SimulatedProcess, MemberDriver):
-    """A member. Its disk survives it. The code of the real driver carries out its effects."""
+    """A simulated member process, which uses the real driver's code to carry out effects. Its disk survives restarts."""
 
     def __init__(
         self,
@@ -636,14 +639,14 @@ class MemberProcess(SimulatedProcess, MemberDriver):
 
     @property
     def application(self) -> ClientProcess:
-        """The application on this member's host. If none runs, this starts one."""
+        """The application process on this member's host, which is started if it is not already running."""
         return application_on(self.world, self.name)
 
     # For observers and tests.
 
     @property
     def raft(self) -> Any:
-        """The consensus core; None while the member belongs to no cluster."""
+        """The member's Raft core, or None if the member has not joined a cluster yet."""
         return getattr(self._kernel.log, "raft", None)
 
     @property
@@ -668,7 +671,7 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         return SavedMaps(sorted(states, key=itemgetter(2)), self.fs.map_notes)
 
     def _save(self, batch: SaveStates) -> None:
-        """Store it after some time. What was not stored when the process ends is lost."""
+        """Save a batch of eventual map states after a simulated delay. The batch is lost if the process stops first."""
         fs, world = self.fs, self.world
 
         def store() -> None:
@@ -688,15 +691,15 @@ class MemberProcess(SimulatedProcess, MemberDriver):
             self.observer.applied(self, entry, applied)
 
     def crash_within(self, effects: int, chance: RandomStream | None = None) -> None:
-        """Crash before one of the next few effects, on the disk or on the wire."""
+        """Arrange for the member to crash at a random point within its next `effects` disk operations or sends."""
         chance = chance or self.world.choices.stream("faults")
         self.effects_left = chance.randint(0, effects)
         self.fs.crash_at = self.fs.effects + chance.randint(0, effects)
 
     def crash(self) -> None:
-        """The host loses power, so its application ends too. Unsynced data is kept, lost or torn."""
+        """Simulate a power failure, which also stops the host's application. Unsynced data may be kept, lost or torn."""
         if self.is_up:
-            # The disk first: observers of the end may read it.
+            # Crash the disk first, because observers may read it when the process stops.
             self.fs.crash(self.world.choices.stream(f"crash:{self.name}:{self.start_number}"))
             self.has_lost_power = True
             super().crash()
@@ -704,14 +707,14 @@ class MemberProcess(SimulatedProcess, MemberDriver):
                 process.crash()
 
     def kill(self) -> None:
-        """End the member, as kill -9 does. Written data is kept, and the application of its host goes on."""
+        """Kill the member as `kill -9` would. Written data survives, and the host's application keeps running."""
         if self.is_up:
             self.fs.kill()
             super().kill()
 
 
 class _Tap:
-    """Stands for a kernel before its links, and shows an observer the messages that arrive."""
+    """A proxy between a client's links and its kernel, which reports incoming messages to an observer."""
 
     def __init__(self, kernel: ClientKernel, show: Callable[[Sequence[tuple[int, Any]]], None]) -> None:
         self._kernel = kernel
@@ -727,12 +730,13 @@ class _Tap:
 
 class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
     """
-    A client that knows the addresses of some members.
+    A simulated client process that connects to the given member endpoints.
 
-    It is a `coordlib.api.core.base.Node`, so the operations of locks, maps, ids, ... run on it.
+    It implements `coordlib.api.core.base.Node`, so operations on locks, maps, ids and so on can run on it.
 
     Args:
-        host: The member on whose host it runs; "": it has a host of its own. The cluster knows it by the name of its host.
+        host: The member whose host the client shares, or "" to give it a host of its own. The cluster identifies the
+            client by its host's name.
     """
 
     read_only_claims = None  # simulated clients have the cluster secret
@@ -809,7 +813,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
 
 
 def application_on(world: Network, host: str) -> ClientProcess:
-    """Return the application on the host of a member. If none runs, start one."""
+    """Return the application process on a member's host, starting it if it is not already running."""
     name = application_name(host)
     process: ClientProcess | None = world.processes.get(name)
     if process is None or not process.is_up:

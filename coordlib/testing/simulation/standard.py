@@ -1,9 +1,11 @@
-"""The standard library in simulated applications: clocks, sleeps, locks, threads and random numbers.
+"""
+Simulated versions of the standard library's clocks, sleeps, locks, threads and random numbers.
 
-Inside a simulation, some functions of the standard library are replaced in all modules that use them. The replacements
-check their caller. Code of a simulated process gets virtual time, simulated locks and random numbers from the seed. All
-other code gets the original functions. `threading.Condition`, `Event`, `Semaphore`, `Barrier`, `queue.Queue` and
-`concurrent.futures` are built on these functions, so they work as well. Sockets, child processes and forks are refused.
+During a simulation, some standard library functions are replaced in every module that uses them. Each replacement
+checks who is calling it: code in a simulated process gets virtual time, simulated locks and seeded random numbers,
+while all other code gets the original behaviour. `threading.Condition`, `Event`, `Semaphore`, `Barrier`, `queue.Queue`
+and `concurrent.futures` are built on these functions, so they work too. Sockets, child processes and forks raise
+`NotSimulated`.
 """
 
 from __future__ import annotations
@@ -127,7 +129,7 @@ def simulated_sleep(seconds: float) -> None:
 
 
 class _Lock:
-    """Replaces `threading.Lock`: a class, as in new Python versions, that returns objects of another type."""
+    """A replacement for `threading.Lock` that creates a simulated or a real lock, depending on the caller."""
 
     def __new__(cls) -> Any:
         scheduler = _active
@@ -148,7 +150,7 @@ def simulated_rlock(*arguments: Any, **more: Any) -> Any:
 
 
 class _SimpleQueue:
-    """Replaces `queue.SimpleQueue`, whose C version uses a lock that cannot be replaced."""
+    """A replacement for `queue.SimpleQueue`, whose C implementation uses a lock that cannot be simulated."""
 
     original: Any = queue.SimpleQueue
     portable: Any = queue._PySimpleQueue  # type: ignore[attr-defined]  # written in Python, with a Semaphore
@@ -198,7 +200,7 @@ def _thread_join(self: threading.Thread, timeout: float | None = None) -> None:
 
 def _thread_is_alive(self: threading.Thread) -> bool:
     simulated = getattr(self, _SIMULATED, None)
-    # The real thread ends a little later than its code, so do not ask it.
+    # The real thread exits slightly after its code finishes, so its own status would not be deterministic.
     return _is_alive(self) if simulated is None else not simulated.is_finished
 
 
@@ -263,7 +265,7 @@ _per_process_values: dict[tuple[ThreadHost, object], Any] = {}
 
 
 def _simulated_per_process_get(self: fork.PerProcess[Any]) -> Any:
-    """Give each simulated process its own value. A shared pool of threads would stop working when one of them is killed."""
+    """Return a separate value for each simulated process, because killing one would break a shared thread pool."""
     if (host := _host()) is None:
         return _per_process_get(self)
     if (host, self) not in _per_process_values:
@@ -314,7 +316,7 @@ UNTOUCHED: Final = frozenset(
 
 
 class Standard:
-    """The replacements, active between `enter` and `leave`. A process can run one simulation at a time."""
+    """The set of standard library patches, which is active between `enter` and `leave`. Only one may be active at a time."""
 
     def __init__(self) -> None:
         self._undo: list[tuple[dict[str, Any], str, Any, Any]] = []
@@ -323,7 +325,7 @@ class Standard:
 
     def enter(self, scheduler: ThreadScheduler) -> None:
         """
-        Replace the functions.
+        Replace the standard library's functions with their simulated versions in all loaded modules.
 
         Raises:
             UsageError: Another simulation is running.
@@ -346,7 +348,7 @@ class Standard:
         for owner, name, replacement in METHODS:
             self._methods.append((owner, name, owner.__dict__[name]))
             setattr(owner, name, replacement)
-        # All functions of the module `random` share one state. Seed it, so that applications get the same numbers again.
+        # The functions in `random` share one generator. Seed it, so that applications get repeatable numbers.
         self._random = random.getstate()
         random.seed(scheduler.world.seed)
         _active = scheduler

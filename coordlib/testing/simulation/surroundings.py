@@ -1,7 +1,8 @@
-"""Settings for the quality of network, disks and clocks. The defaults are mild.
+"""
+Profiles that describe the quality of the simulated network, disks and clocks. The defaults are mild.
 
-Most delays are exponential around a mean, up to a maximum. A few are much longer. A table of quantiles makes it
-possible to draw a delay with one random number.
+Most delays are exponentially distributed up to a maximum, and a few are much longer. A table of quantiles allows each
+delay to be drawn with a single random number.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ def quantiles(low: int, mean: float, high: int, slow_chance: float, slow: int) -
 @dataclass(frozen=True)
 class NetworkProfile:
     """
-    The behaviour of connections without faults. Chances are for each frame.
+    The behaviour of the network when no fault is active. Probabilities apply per frame.
 
-    Frames of one connection stay in order. Frames of different connections do not, not even if one replaces the other.
+    Frames on one connection stay in order. Frames on different connections may be reordered, even if one connection
+    replaces the other.
     """
 
     delay_ms_min: int = 0
@@ -46,13 +48,13 @@ class NetworkProfile:
     late_chance: float = 0.3  # a frame arrives although its connection has ended
     duplicate_chance: float = 0.0  # a second copy arrives a little later
     replay_chance: float = 0.0  # an old frame between the same processes arrives again, from any session
-    corrupt_chance: float = 0.0  # flipped bits, a cut, noise, or a frame of another cluster
+    corrupt_chance: float = 0.0  # flipped bits, truncation, noise, or a frame from another cluster
     queue_frames_max: int = 1000  # frames in transit in one direction of a connection; then sending fails
     bulk_queue_frames_max: int = 64
 
     @classmethod
     def draw(cls, chance: RandomStream) -> NetworkProfile:
-        """Draw a profile. Each kind of misbehaviour is absent from about half of the seeds."""
+        """Return a random network profile. Each kind of misbehaviour is absent for about half of all seeds."""
         low = chance.choice((0, 0, 0, 1, 5))
         mean = low + chance.choice((0.7, 1.5, 1.5, 4.0, 12.0))
 
@@ -76,7 +78,7 @@ class NetworkProfile:
 
 @dataclass(frozen=True)
 class DiskProfile:
-    """The duration of a durable write."""
+    """The distribution of the time that a simulated disk takes to complete a durable write."""
 
     write_ms_min: int = 0
     write_ms_mean: float = 1.0
@@ -100,10 +102,10 @@ class DiskProfile:
 @dataclass(frozen=True)
 class ClockProfile:
     """
-    The error of the clocks. Each process has a monotonic clock with its own rate, and a wall clock with an offset.
+    The inaccuracy of the simulated clocks. Each process has its own monotonic clock rate and wall clock offset.
 
-    If all rates differ by less than the drift bound of `Timing` (`is_bounded`), leases must hold. Otherwise only
-    fencing tokens must.
+    If the rates differ by less than the drift bound in `Timing` (see `is_bounded`), leases must be safe. Otherwise,
+    only fencing tokens are required to be safe.
     """
 
     rate_error_permille_max: int = 4
@@ -115,7 +117,7 @@ class ClockProfile:
 
     @classmethod
     def draw(cls, chance: RandomStream) -> ClockProfile:
-        """Draw a profile within a drift bound of one percent."""
+        """Return a random clock profile that stays within a drift bound of one percent."""
         return cls(
             rate_error_permille_max=chance.choice((0, 1, 4, 4)),
             wall_offset_ms_max=chance.choice((0, 3000, 3_600_000)),

@@ -1,8 +1,9 @@
-"""Threads of simulated applications: real threads that run one at a time, in virtual time.
+"""
+Threads for simulated applications. They are real threads, but run one at a time and in virtual time.
 
-A thread runs until it waits. Then the world continues, and an event wakes the thread later. The seed decides which of
-several runnable threads runs first, and how late. `standard.py` defines which functions of the standard library wait,
-`application.py` what runs in the threads.
+A thread runs until it waits. The simulation then continues until an event wakes the thread again. The seed determines
+which of several runnable threads goes first, and after what delay. `standard.py` defines which standard library
+functions wait, and `application.py` defines what the threads run.
 """
 
 from __future__ import annotations
@@ -37,21 +38,21 @@ VERY_LATE_MS_MAX: Final = 50
 
 
 class NotSimulated(UsageError, NotImplementedError):
-    """A simulated application cannot do this, because it would leave the simulation."""
+    """Raised when a simulated application attempts something that cannot be simulated, such as opening a socket."""
 
     code = "not-simulated"
 
 
 class SimulationOver(BaseException):
-    """Raised in waiting threads when a simulation ends. Not an `Exception`, so that applications do not catch it."""
+    """Raised in waiting threads to unwind them when a simulation finishes. It bypasses `except Exception` clauses."""
 
 
 class Stalled(RuntimeError):
-    """The code of an application does not return control: it waits for something outside the simulation."""
+    """Raised when application code fails to yield control, usually because it is waiting for something unsimulated."""
 
 
 class ThreadHost(Protocol):
-    """The process of a thread. It changes when the process restarts."""
+    """The interface to the simulated process that owns a thread. A restarted process has a new host object."""
 
     name: str
 
@@ -114,7 +115,7 @@ class SimulatedThread:
 
 
 class ThreadScheduler:
-    """Runs one thread at a time, and lets time pass between them."""
+    """A scheduler that runs simulated threads one at a time, and lets virtual time pass only while they are all waiting."""
 
     def __init__(self, world: World, *, stall_seconds: float) -> None:
         self.world = world
@@ -123,7 +124,7 @@ class ThreadScheduler:
         self.current: SimulatedThread | None = None
         self.is_over = False
         self.is_running = False  # whether time passes in the world
-        self.is_raw = False  # whether new locks and threads are real, whoever creates them
+        self.is_raw = False  # whether new locks and threads are real, regardless of the caller
         self.home = get_ident()
         self.callback_host: ThreadHost | None = (
             None  # the process whose callbacks run on the world's own thread
@@ -139,7 +140,7 @@ class ThreadScheduler:
     # -- the calling process -------------------------------------------------------------------------------------
 
     def host(self) -> ThreadHost | None:
-        """Return the process whose code is running, or None outside of all processes."""
+        """Return the simulated process in which the caller is running, or None if it is not running in one."""
         current = self.current
         ident = get_ident()
         if current is not None:
@@ -151,7 +152,10 @@ class ThreadScheduler:
         return current if current is not None and current.ident == get_ident() else None
 
     def makes_simulated(self) -> bool:
-        """Whether a lock created now is for simulated threads: inside one, or in the test around them."""
+        """
+        Return True if a lock created now should be simulated, as it should in a simulated process or the enclosing
+        test.
+        """
         if self.is_raw:
             return False
         if self.host() is not None:
@@ -167,7 +171,7 @@ class ThreadScheduler:
     def spawn(
         self, host: ThreadHost, run: Callable[[], Any], real: threading.Thread | None = None
     ) -> SimulatedThread:
-        """Start a thread in this process. It runs in its turn. `real` must not have been started."""
+        """Create a simulated thread that calls `run` in the process `host`. If `real` is given, it must be unstarted."""
         count = self._counts[host.name] = self._counts.get(host.name, 0) + 1
         name = f"{host.name}/{count}"
         was_raw, self.is_raw = self.is_raw, True
@@ -209,7 +213,7 @@ class ThreadScheduler:
     # -- waiting -------------------------------------------------------------------------------------------------
 
     def wait(self, timeout_seconds: float | None, queue: dict[SimulatedThread, None] | None = None) -> bool:
-        """Wait until `wake` is called (return True), or until the timeout by the process's clock (return False)."""
+        """Block the calling simulated thread. Return True if it was woken by `wake`, or False if the timeout expired."""
         thread = self.thread()
         assert thread is not None, "only a simulated thread can wait"
         if self.is_over:
@@ -220,7 +224,8 @@ class ThreadScheduler:
         if queue is not None:
             queue[thread] = None
         if timeout_seconds is not None:
-            # Wait at least a millisecond, the unit of virtual time. Otherwise a loop of empty waits would stop the time.
+            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze
+            # time.
             self._arm(thread, thread.host.clock() + max(1, math.ceil(round(timeout_seconds * 1000, 6))))
         thread.back.release()
         thread.go.acquire()
@@ -240,7 +245,7 @@ class ThreadScheduler:
         def look() -> None:
             if thread.serial != serial or not thread.is_waiting or not thread.host.is_running:
                 return
-            if thread.host.clock() < deadline_ms:  # the process's clock was slowed down meanwhile
+            if thread.host.clock() < deadline_ms:  # the process's clock has been slowed down since
                 self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), look)
                 return
             self._leave(thread)
@@ -255,7 +260,7 @@ class ThreadScheduler:
             thread.queue = None
 
     def wake(self, thread: SimulatedThread) -> bool:
-        """End the wait of a thread. Return False if it does not wait, or if its process has ended."""
+        """Wake a waiting thread. Return False if the thread is not waiting or its process has stopped."""
         if not thread.is_waiting or not thread.host.is_running:
             return False
         self._leave(thread)
@@ -274,7 +279,7 @@ class ThreadScheduler:
         self.world.after(late_ms, self._resume, thread)
 
     def unpark(self, host: ThreadHost) -> None:
-        """Continue the threads of a process after a pause."""
+        """Reschedule the threads that became runnable while the process `host` was paused."""
         for thread in [thread for thread in self.parked if thread.host is host]:
             del self.parked[thread]
             self._make_runnable(thread)
@@ -301,17 +306,18 @@ class ThreadScheduler:
             frame = sys._current_frames().get(thread.ident)
             where = "".join(traceback.format_stack(frame)[-4:]) if frame is not None else ""
             raise Stalled(
-                f"{thread.name} did not return control within {timeout_seconds:g} real seconds. Either it waits for "
-                "something outside the simulation (a lock from before the simulation, a real socket, a loop that never "
-                f"sleeps), or it computes for so long; in this case raise `stall_seconds`. It is here:\n{where}"
+                f"{thread.name} did not return control within {timeout_seconds:g} real seconds. Either it "
+                "is waiting for something outside the simulation (a lock from before the simulation, a "
+                "real socket, a loop that never sleeps), or its computation really takes that long, in "
+                f"which case raise `stall_seconds`. It is here:\n{where}"
             )
         self.current = None
 
     def end(self) -> list[str]:
         """
-        End all threads, one after the other. Return the names of those that could not be ended.
+        Unwind all threads one at a time, and return the names of any that could not be stopped.
 
-        Code that they still run (a `finally`, an `except BaseException`) runs after the simulation.
+        Any `finally` or `except BaseException` blocks in those threads run after the simulation is over.
         """
         self.is_over = True
         stalled = self.current
@@ -334,9 +340,10 @@ class ThreadScheduler:
 
 class SimulatedLock:
     """
-    A `threading.Lock` for simulated threads, which wait for it in virtual time.
+    A `threading.Lock` for which simulated threads wait in virtual time.
 
-    Waiters get it in the order of their calls. Outside a simulation and after it, it is a normal lock.
+    Waiters acquire the lock in the order in which they asked for it. Outside a simulation, it behaves like a normal
+    lock.
     """
 
     __slots__ = ("__weakref__", "_real", "_scheduler", "_waiters")
@@ -359,8 +366,8 @@ class SimulatedLock:
             return scheduler.wait(None if timeout < 0 else timeout, self._waiters)
         if get_ident() == scheduler.home and not scheduler.is_over:
             raise RuntimeError(
-                "a test cannot wait here, because simulated time stands still meanwhile: let time pass with sim.run() or "
-                "sim.run_until(), or wait in an application"
+                "a test cannot wait here, because simulated time would stand still: let time pass with "
+                "sim.run() or sim.run_until(), or wait in an application"
             )
         return self._real.acquire(True, timeout)
 
@@ -371,7 +378,7 @@ class SimulatedLock:
             thread = next(iter(self._waiters))
             del self._waiters[thread]
             if self._scheduler.wake(thread):
-                return  # it stays locked, for that thread
+                return  # ownership passes directly to that thread
         self._real.release()
 
     def locked(self) -> bool:

@@ -6,7 +6,7 @@ __all__ = ["Violation"]
 
 
 class Violation(AssertionError):
-    """A violated promise. `check` is the name of the check that found it."""
+    """Raised when a simulation detects a broken guarantee. `check` is the name of the check that detected it."""
 
     def __init__(self, check: str, message: str) -> None:
         super().__init__(f"{check}: {message}")

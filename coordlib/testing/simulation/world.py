@@ -1,10 +1,12 @@
-"""Simulate whole clusters in one thread and in virtual time: production code on a simulated network, disk and clock.
+"""
+The simulated world, which runs whole clusters in one thread on a virtual network, disk and clock.
 
-All code above the sockets is the production code: kernels, links, message codec, storage, API operations, and the order of
-effects in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). One seed decides everything that the caller does not.
-`faults.py` decides which faults happen, and an observer may check what must hold.
+Everything above the sockets is production code: kernels, links, the message codec, storage, API operations, and the
+order of effects in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). A single seed determines everything that
+the caller does not control. `faults.py` injects faults, and an observer may check invariants.
 
-Each process has its own clock, with its own start and rate. Ciphers are replaced by checksums by default (`plain.py`).
+Each process has its own clock, with its own starting value and rate. By default, ciphers are replaced by checksums
+(`plain.py`).
 """
 
 from __future__ import annotations
@@ -22,11 +24,12 @@ __all__ = ["ClockProfile", "DiskProfile", "NetworkProfile", "World"]
 
 
 class World(Network):
-    """A network with its processes."""
+    """A simulated network together with the member and client processes that run on it."""
 
     processes: dict[str, Process]
     etcd: Any = (
-        None  # set before the first start: a simulated etcd, which coordlib's own tests have, keeps the log
+        # An optional simulated etcd that stores the log; coordlib's own tests set it before the first start.
+        None
     )
 
     def __enter__(self) -> Self:
@@ -43,15 +46,17 @@ class World(Network):
         self, name: str, *, bootstrap: bool = False, is_damaged: bool = False, is_impostor: bool = False
     ) -> MemberProcess:
         """
-        Start or restart a member on its disk.
+        Start or restart a member, using its existing disk.
 
         Args:
-            is_damaged: A fault has lost or changed durable data, so observers expect less of the disk.
-            is_impostor: The disk belongs to another member or is empty. Observers check that the process has no effect.
+            is_damaged: True if a fault has lost or changed durable data, so that observers should relax their disk
+                checks.
+            is_impostor: True if the disk is empty or belongs to another member. Observers then check that the process
+                has no effect.
 
         Raises:
-            CoordError: The error of the production code. The disk is released.
-            CrashNow: A planned crash happened during the start.
+            CoordError: The production code failed to start. The disk has been released.
+            CrashNow: A planned crash occurred during startup.
         """
         if self.etcd is not None:
             self.processes[name] = self.etcd.start_member(self, name)
@@ -73,7 +78,7 @@ class World(Network):
     def try_start_member(
         self, name: str, *, is_damaged: bool = False, is_impostor: bool = False
     ) -> MemberProcess | None:
-        """Start a member. Return None if it crashes, or fails with an error, which is recorded in `stopped` or `fatal`."""
+        """Start a member, or return None if it crashes or fails. A failure is recorded in `stopped` or `fatal`."""
         try:
             return self.start_member(name, is_damaged=is_damaged, is_impostor=is_impostor)
         except CrashNow:
@@ -92,7 +97,7 @@ class World(Network):
         return process
 
     def application(self, host: str) -> ClientProcess:
-        """The application on the host of a member. If none runs, this starts one."""
+        """Return the application process on a member's host, starting it if it is not already running."""
         return application_on(self, host)
 
     def member(self, name: str) -> MemberProcess:
@@ -106,11 +111,11 @@ class World(Network):
 
     @property
     def leader(self) -> MemberProcess | None:
-        """The leader with the highest term, or None."""
+        """The running leader with the highest term, or None if there is no leader."""
         leaders = [p for p in self.up_members if p.is_leader]
         return max(leaders, key=lambda p: p.kernel.log.term, default=None)
 
     @property
     def up_clients(self) -> list[ClientProcess]:
-        """All running clients, also the applications on the hosts of members."""
+        """All running client processes, including the applications on members' hosts."""
         return [p for p in self.processes.values() if isinstance(p, ClientProcess) and p.is_up]

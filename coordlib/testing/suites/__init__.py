@@ -1,1 +1,1 @@
-"""Suites that every implementation of a contract passes, ours and other people's."""
+"""Conformance test suites for both built-in and third-party implementations of coordlib's interfaces."""

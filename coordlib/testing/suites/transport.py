@@ -1,4 +1,5 @@
-"""Tests that every transport must pass. Subclass `TransportSuite`, and run it with pytest.
+"""
+Conformance tests for transports. Subclass `TransportSuite` and run it with pytest.
 
 ::
 
@@ -9,7 +10,11 @@
         def endpoint(self) -> str:
             return "mine://localhost:0"
 
-The suite uses real time only as a limit. It sends no malformed bytes: write such tests for your implementation.
+        def dead_endpoint(self) -> str:
+            return "mine://localhost:1"
+
+The suite uses real time only for timeouts. It never sends malformed bytes, so you should write such tests for your own
+implementation.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ _SLICE_SECONDS = 0.01
 
 
 def cluster_keys(secret: str = "shop") -> TransportKeys:
-    """Return the keys of a cluster with this secret. The same secret always gives the same keys."""
+    """Derive a cluster's transport keys deterministically from `secret`."""
 
     def pair(purpose: str) -> tuple[bytes, bytes]:
         private = X25519PrivateKey.from_private_bytes(hashlib.sha256(f"{purpose} {secret}".encode()).digest())
@@ -54,7 +59,7 @@ def cluster_keys(secret: str = "shop") -> TransportKeys:
 
 
 class Station:
-    """A transport under test, with all events that it has reported."""
+    """A transport under test, together with all the events that it has reported."""
 
     def __init__(self, transport: FrameTransport) -> None:
         self.transport = transport
@@ -66,7 +71,7 @@ class Station:
 
     @property
     def routes(self) -> list[bytes]:
-        """The routes that frames came from, in the order of their first frames."""
+        """The routes on which frames have arrived, in order of first use."""
         return list(dict.fromkeys(e.route for e in self.events if isinstance(e, FrameReceived) and e.route))
 
     def saw(self, event: TransportEvent) -> bool:
@@ -81,7 +86,7 @@ class Station:
 
 
 def pump(*endpoints: Station, until: Callable[[], object], seconds_max: float = _SECONDS_MAX) -> None:
-    """Poll all endpoints in turn until the condition holds. If it never does, fail and show the last events."""
+    """Poll the endpoints in turn until `until()` is true. On timeout, fail the test and show the most recent events."""
     deadline = time.monotonic() + seconds_max
     while not until():
         assert time.monotonic() < deadline, [endpoint.events[-20:] for endpoint in endpoints]
@@ -90,19 +95,19 @@ def pump(*endpoints: Station, until: Callable[[], object], seconds_max: float = 
 
 
 class TransportSuite(ABC):
-    """Tests for a transport. Each test's transports are closed at its end."""
+    """The tests that every transport must pass. Transports opened by a test are closed automatically afterwards."""
 
     @abstractmethod
     def make(self, settings: TransportSettings) -> FrameTransport:
-        """Return a new transport."""
+        """Create an instance of the transport under test."""
 
     @abstractmethod
     def endpoint(self) -> str:
-        """Return an address to bind: a new one, or one that lets the transport choose."""
+        """Return an address to bind to, which is either unused or lets the transport choose a free port."""
 
     @abstractmethod
     def dead_endpoint(self) -> str:
-        """Return an address where nothing ever listens."""
+        """Return a valid address on which no server ever listens."""
 
     def malformed_endpoint(self) -> str:
         return "no such scheme"
@@ -117,7 +122,7 @@ class TransportSuite(ABC):
             transport.close()
 
     def open(self, *secrets: str, **settings: Any) -> Station:
-        """Open a transport with these secrets, the newest first. By default all have the same one."""
+        """Open a transport with the given secrets, newest first. By default, all transports share the same secret."""
         settings.setdefault("reconnect_interval_ms", 20)
         settings.setdefault("reconnect_interval_ms_max", 100)
         keys = tuple(cluster_keys(secret) for secret in secrets or ("shop",))
@@ -126,14 +131,14 @@ class TransportSuite(ABC):
         return Station(transport)
 
     def open_pair(self, **settings: Any) -> tuple[Station, Station, int]:
-        """Open two transports. The second one is connected to the first."""
+        """Open a server and a client connected to it. Return both, along with the id of the connection."""
         server, client = self.open(**settings), self.open(**settings)
         connection = client.transport.connect(server.transport.bind(self.endpoint()))
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
         return server, client, connection
 
     def open_route(self, **settings: Any) -> tuple[Station, Station, int, bytes]:
-        """Open two transports, with a route from the first back to the second."""
+        """Open a connected pair like `open_pair`, and also return the route on which the server can reply."""
         server, client, connection = self.open_pair(**settings)
         assert client.transport.send(connection, b"hello")
         pump(server, client, until=lambda: server.routes)
@@ -145,7 +150,7 @@ class TransportSuite(ABC):
         assert isinstance(self.open().transport, FrameTransport)
 
     def test_frames_arrive_intact_and_in_order(self) -> None:
-        """Within one connection, with any content."""
+        """Check that frames on one connection arrive unchanged and in order, whatever they contain."""
         server, client, connection = self.open_pair()
         frames = [bytes([index % 256]) * (index % 97 + 1) + b"%d" % index for index in range(500)]
         for frame in frames:
@@ -170,7 +175,7 @@ class TransportSuite(ABC):
         assert {FrameReceived(first, b"", b"to first"), FrameReceived(second, b"", b"to second")} == received
 
     def test_a_frame_of_the_largest_size_arrives(self) -> None:
-        """In both directions."""
+        """Check that a frame of the maximum size can be sent in both directions."""
         server, client, connection, route = self.open_route(frame_size_bytes_max=1_000_000)
         frame = bytes(range(250)) * 4000
         assert client.transport.send(connection, frame)
@@ -180,7 +185,7 @@ class TransportSuite(ABC):
         assert [frame] == client.frames
 
     def test_a_frame_that_the_peer_would_refuse_is_not_sent(self) -> None:
-        """A frame above the limit or an empty one is an error of the caller. The connection stays up."""
+        """Check that sending an empty or oversized frame raises an error and leaves the connection up."""
         server, client, connection, route = self.open_route(frame_size_bytes_max=1000)
         for frame in (b"", b"x" * 1001):
             with pytest.raises(LocalProtocolError):
@@ -191,7 +196,7 @@ class TransportSuite(ABC):
         pump(server, client, until=lambda: server.frames == [b"hello", b"after"])
 
     def test_a_poll_returns_a_bounded_number_of_events(self) -> None:
-        """The next polls return the other events, in order."""
+        """Check that one poll returns a limited number of events, and that later polls return the rest in order."""
         count = 3000
         server, client, connection = self.open_pair(control_queue_frames_max=count)
         for index in range(count):
@@ -208,7 +213,7 @@ class TransportSuite(ABC):
     # -- never blocking ----------------------------------------------------------------------------
 
     def test_send_is_refused_while_nobody_listens(self) -> None:
-        """Not connected: False at once, and nothing is kept for later."""
+        """Check that `send` returns False immediately while disconnected, instead of queueing the frame."""
         client = self.open()
         connection = client.transport.connect(self.dead_endpoint())
         client.events += client.transport.poll(_SLICE_SECONDS)
@@ -216,7 +221,7 @@ class TransportSuite(ABC):
         assert not client.saw(ConnectionUp(connection))
 
     def test_send_is_refused_before_the_connection_is_reported_up(self) -> None:
-        """A caller that has not seen ConnectionUp cannot have sent anything."""
+        """Check that no frame can be sent until the caller has received `ConnectionUp`."""
         server, client = self.open(), self.open()
         connection = client.transport.connect(server.transport.bind(self.endpoint()))
         assert not client.transport.send(connection, b"too early")
@@ -226,7 +231,7 @@ class TransportSuite(ABC):
         assert server.frames == [b"in time"]
 
     def test_send_returns_false_when_the_queue_is_full(self) -> None:
-        """If the peer does not read, `send` does not block. Frames that it took arrive once the peer reads."""
+        """Check that `send` does not block when the peer stops reading, and that accepted frames arrive later."""
         server, client, connection = self.open_pair(control_queue_frames_max=10)
         taken = self._fill(lambda frame: client.transport.send(connection, frame))
         assert client.transport.counters()["dropped_full"] >= 1
@@ -236,7 +241,7 @@ class TransportSuite(ABC):
         pump(server, client, until=lambda: server.frames[-1] == b"room again")
 
     def test_reply_returns_false_when_the_queue_is_full(self) -> None:
-        """As for `send`."""
+        """Check that `reply` does not block when the peer stops reading, and that accepted frames arrive later."""
         server, client, _, route = self.open_route(control_queue_frames_max=10)
         taken = self._fill(lambda frame: server.transport.reply(route, frame))
         assert server.transport.counters()["reply_dropped_full"] >= 1
@@ -245,7 +250,7 @@ class TransportSuite(ABC):
         assert server.transport.reply(route, b"room again")
 
     def test_a_full_bulk_lane_does_not_hold_up_the_control_lane(self) -> None:
-        """They have separate queues."""
+        """Check that the bulk and control lanes have separate queues."""
         server, client, control = self.open_pair(bulk_queue_frames_max=4)
         bulk = client.transport.connect(server.transport.bind(self.endpoint()), Lane.BULK)
         pump(server, client, until=lambda: client.saw(ConnectionUp(bulk)))
@@ -256,7 +261,7 @@ class TransportSuite(ABC):
 
     @staticmethod
     def _fill(send: Callable[[bytes], bool]) -> int:
-        """Send until a frame is refused. Return the number of frames taken."""
+        """Send frames until one is refused, and return the number that were accepted."""
         started = time.monotonic()
         taken = 0
         while send(_numbered(taken)):
@@ -268,7 +273,7 @@ class TransportSuite(ABC):
     # -- poll and wake -----------------------------------------------------------------------------
 
     def test_poll_with_zero_does_not_wait(self) -> None:
-        """It returns an empty list at once."""
+        """Check that `poll(0)` returns an empty list immediately when there are no events."""
         endpoint = self.open()
         endpoint.transport.poll(0)
         started = time.monotonic()
@@ -282,7 +287,7 @@ class TransportSuite(ABC):
         assert 0.04 <= time.monotonic() - started < 5
 
     def test_wake_makes_the_next_poll_return_at_once(self) -> None:
-        """Also after many calls, and as the first call of all."""
+        """Check that `wake` takes effect even if it is called repeatedly before the first poll."""
         endpoint = self.open()
         for _ in range(1000):
             endpoint.transport.wake()
@@ -292,7 +297,7 @@ class TransportSuite(ABC):
         assert endpoint.transport.poll(0) == []
 
     def test_wake_interrupts_a_poll_of_another_thread(self) -> None:
-        """No wake-up is lost in many rounds."""
+        """Check that no wake-up from another thread is lost, over many rounds."""
         endpoint = self.open()
         rounds = 200
         polled, waking = threading.Semaphore(0), threading.Semaphore(0)
@@ -318,7 +323,7 @@ class TransportSuite(ABC):
     # -- connections that come and go --------------------------------------------------------------
 
     def test_a_connection_may_be_opened_before_its_peer_listens(self) -> None:
-        """It comes up when the peer does."""
+        """Check that a pending connection comes up once the peer starts listening."""
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         server.transport.close()
@@ -330,7 +335,7 @@ class TransportSuite(ABC):
         pump(later, client, until=lambda: client.saw(ConnectionUp(connection)))
 
     def test_a_peer_that_restarts_is_reported_down_and_up_again(self) -> None:
-        """With the same connection id. New frames arrive, and no old ones."""
+        """Check that the connection keeps its id when the peer restarts, and that only new frames are delivered."""
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         client = self.open()
@@ -350,7 +355,7 @@ class TransportSuite(ABC):
         assert [ConnectionUp, ConnectionDown, ConnectionUp] == [type(event) for event in client.events]
 
     def test_no_frame_comes_from_a_connection_that_is_down(self) -> None:
-        """Frames come only between Up and Down of their connection."""
+        """Check that frames are delivered only between their connection's `ConnectionUp` and `ConnectionDown`."""
         server, client, connection, route = self.open_route()
         for index in range(200):
             server.transport.reply(route, b"%d" % index)
@@ -362,7 +367,7 @@ class TransportSuite(ABC):
         assert [b"%d" % index for index in range(len(client.frames))] == client.frames
 
     def test_a_route_ends_with_its_connection(self) -> None:
-        """A reply to a closed or unknown route is refused."""
+        """Check that a reply to a closed or unknown route is refused."""
         server, client, connection, route = self.open_route()
         assert not server.transport.reply(b"never heard of", b"x")
         client.transport.disconnect(connection)
@@ -371,7 +376,10 @@ class TransportSuite(ABC):
         server.transport.drop_route(route)
 
     def test_a_disconnected_connection_is_gone_for_good(self) -> None:
-        """It has no more events and frames, and its id is never used again. Unknown ids are ignored."""
+        """
+        Check that a closed connection produces no more events, that its id is not reused, and that unknown ids are
+        ignored.
+        """
         server, client, connection, route = self.open_route()
         server.transport.reply(route, b"late")
         client.transport.disconnect(connection)
@@ -385,7 +393,7 @@ class TransportSuite(ABC):
         assert len(client.events[heard:]) == 1
 
     def test_dropping_a_route_closes_the_peers_connection(self) -> None:
-        """The peer gets a Down event, and can connect again with another route."""
+        """Check that the peer receives `ConnectionDown`, and then reconnects on a new route."""
         if not self.can_drop_routes:
             pytest.skip("this transport cannot close a peer's connection")
         server, client, connection, route = self.open_route()
@@ -401,7 +409,7 @@ class TransportSuite(ABC):
     # -- keys --------------------------------------------------------------------------------------
 
     def test_a_peer_with_another_secret_is_refused_with_a_reason(self) -> None:
-        """Both sides report it, and no connection comes up. The next peer with the right secret is served."""
+        """Check that both sides report the failed handshake, and that a peer with the right secret can still connect."""
         server, stranger = self.open("ours"), self.open("theirs")
         bound = server.transport.bind(self.endpoint())
         connection = stranger.transport.connect(bound)
@@ -421,7 +429,7 @@ class TransportSuite(ABC):
         assert server.frames == [b"hello"]
 
     def test_a_refused_connection_comes_up_once_the_secrets_agree(self) -> None:
-        """The transport tries again, so it is enough to correct one side."""
+        """Check that the transport keeps retrying, so that correcting the secret on one side is enough."""
         wrong = self.open("theirs")
         bound = wrong.transport.bind(self.endpoint())
         client = self.open("ours")
@@ -446,7 +454,7 @@ class TransportSuite(ABC):
     def test_a_secret_can_be_changed_one_node_after_the_other(
         self, acceptor: list[str], dialler: list[str]
     ) -> None:
-        """Any two nodes can connect in both directions during the change."""
+        """Check that any two nodes can connect in both directions while the secret is being rotated."""
         server, client = self.open(*acceptor), self.open(*dialler)
         bound = server.transport.bind(self.endpoint())
         connections = [client.transport.connect(bound) for _ in range(3)]
@@ -458,7 +466,10 @@ class TransportSuite(ABC):
     # -- beginnings and ends -----------------------------------------------------------------------
 
     def test_an_address_that_is_taken_is_refused(self) -> None:
-        """With StartError, also during a change of the secret. The first transport keeps the address."""
+        """
+        Check that binding to an address in use raises `StartError` and does not disturb its owner, even during
+        rotation.
+        """
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         for secrets in (["shop"], ["new", "shop"]):
@@ -469,7 +480,7 @@ class TransportSuite(ABC):
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
 
     def test_malformed_addresses_are_refused(self) -> None:
-        """By `bind` and `connect`, before anything is opened."""
+        """Check that `bind` and `connect` reject a malformed address before opening anything."""
         endpoint = self.open()
         with pytest.raises(StartError):
             endpoint.transport.bind(self.malformed_endpoint())
@@ -479,7 +490,7 @@ class TransportSuite(ABC):
             endpoint.transport.connect(self.dead_endpoint(), "no such lane")
 
     def test_close_is_idempotent_and_final(self) -> None:
-        """Afterwards nothing is sent, `poll` fails, and `wake` does no harm."""
+        """Check that after `close`, nothing can be sent, `poll` raises an error, and `wake` is harmless."""
         server, client, connection, route = self.open_route()
         for endpoint in (server, client):
             endpoint.transport.close()
@@ -504,7 +515,7 @@ class TransportSuite(ABC):
         client.transport.close()
 
     def test_counters_have_stable_names_and_start_at_zero(self) -> None:
-        """All names exist from the start. `counters()` returns a copy."""
+        """Check that all counters exist from the start, and that `counters()` returns a copy."""
         transport = self.open().transport
         counters = transport.counters()
         assert {0} == set(counters.values())
@@ -513,5 +524,5 @@ class TransportSuite(ABC):
 
 
 def _numbered(index: int) -> bytes:
-    # Large frames fill the socket buffers of the operating system soon.
+    # Large frames fill the operating system's socket buffers quickly.
     return b"%d " % index + b"x" * 60_000

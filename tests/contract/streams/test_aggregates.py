@@ -527,7 +527,7 @@ def test_given_when_then() -> None:
     assert repr(Account.withdrawn(30)) == "Account.withdrawn(amount=30)"
     with pytest.raises(Overdrawn):
         test.when(lambda account: account.withdraw(71))
-    with pytest.raises(AssertionError, match=r"have followed: \[Account\.withdrawn\(amount=30\)\]"):
+    with pytest.raises(AssertionError, match=r"different events: \[Account\.withdrawn\(amount=30\)\]"):
         test.then()
 
 

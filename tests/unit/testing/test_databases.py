@@ -59,7 +59,7 @@ def test_a_server_can_crash_and_restart_and_leaves_nothing(place: Path) -> None:
         assert not server.is_running
         server.restart()
         assert server.is_running
-        with pytest.raises(UsageError, match="runs already"):
+        with pytest.raises(UsageError, match="is already running"):
             server.start()
     server.close()
     assert not server.is_running

@@ -183,7 +183,7 @@ def test_a_failure_of_the_simulated_code_fails_the_test(pytester: pytest.Pyteste
     )
     result = run(pytester)
     result.assert_outcomes(passed=1, errors=1)
-    result.stdout.fnmatch_lines(["*ValueError in a task of n1, which nobody awaited: unseen*"])
+    result.stdout.fnmatch_lines(["*ValueError in a task of n1, which was never awaited: unseen*"])
 
 
 def test_wrong_markers_are_errors(pytester: pytest.Pytester) -> None:
