@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from coordlib.testing.simulation.choices import RandomStream
 
@@ -17,6 +17,7 @@ __all__ = [
     "RAFT_KINDS",
     "SPOILING_KINDS",
     "Fault",
+    "Marks",
     "draw_fault",
     "draw_faults",
 ]
@@ -33,6 +34,12 @@ class Fault(NamedTuple):
     pick: int
     duration_ms: int
     strength: float
+
+
+class Marks(Protocol):
+    """A counter of the noteworthy situations that a simulation has reached."""
+
+    def hit(self, name: str) -> None: ...
 
 
 class _Kind(NamedTuple):

@@ -15,13 +15,13 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from coordlib.errors import CoordError, StartError, StorageCorrupt, StorageFailed
 from coordlib.raft.rawnode import Role
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.fault_kinds import LEADER_KINDS, Fault
+from coordlib.testing.simulation.fault_kinds import LEADER_KINDS, Fault, Marks
 from coordlib.testing.simulation.network import KEEPALIVE_MS, Pair
 from coordlib.testing.simulation.processes import MemberProcess, Process
 from coordlib.testing.simulation.world import World
@@ -40,12 +40,6 @@ CHECKS_MAX: Final = 4
 WALL_STEP_MS_MIN: Final = 10_000
 """The smallest wall clock jump that can be distinguished from message delay."""
 BURST_FRAMES_MIN: Final = 2
-
-
-class Marks(Protocol):
-    """A counter of the noteworthy situations that a simulation has reached."""
-
-    def hit(self, name: str) -> None: ...
 
 
 class _MutedLeader(NamedTuple):
