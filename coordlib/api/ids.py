@@ -593,7 +593,7 @@ class Generators:
         self._generators: dict[str, Any] = {}  # either all Ids or all AsyncIds
         self._is_closed = False
 
-    def get(self, handle: type[AnyIds], name: str, layout: Layout | None, window: float) -> AnyIds:
+    def get(self, kind: type[AnyIds], name: str, layout: Layout | None, window: float) -> AnyIds:
         """
         Return the generator called `name`, creating it on first use.
 
@@ -606,7 +606,7 @@ class Generators:
             raise UsageError(f"layout must be a coordlib.ids.Layout; got {layout!r}")
         found = self._generators.get(name) if isinstance(name, str) else None
         if found is None:
-            found = self._generators.setdefault(name, handle(self._node, name, layout or DEFAULT, window_ms))
+            found = self._generators.setdefault(name, kind(self._node, name, layout or DEFAULT, window_ms))
             if self._is_closed:
                 found._revoke()
         if layout is not None and found.layout != layout:

@@ -155,9 +155,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         pause = math.inf
         while self._stop_at == math.inf:
             self._receive(min(pause, RETRY_SECONDS) if self._waiting else None)
-            pause = self._look()
+            pause = self._check_waiting_runs()
         self._receive(0)
-        while time.monotonic() + (pause := self._look()) < self._stop_at:
+        while time.monotonic() + (pause := self._check_waiting_runs()) < self._stop_at:
             time.sleep(pause)
         for runs in self._waiting.values():
             for run in runs.copy():
@@ -175,12 +175,12 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                         self._miss(runs, runs[0], "too many runs of the job are waiting")
                 timeout = 0
 
-    def _look(self) -> float:
+    def _check_waiting_runs(self) -> float:
         """Start or drop each waiting run that can be decided now, and return the number of seconds until the next check."""
         waiting = self._waiting
         try:
             records = self._runs.read(waiting) if waiting else {}
-            pauses = [self._look_at_job(key, runs, records.get(key)) for key, runs in waiting.items()]
+            pauses = [self._check_job(key, runs, records.get(key)) for key, runs in waiting.items()]
         except CoordError as error:
             log.warning("scheduled runs wait for the cluster: %s", error, extra={"event": "schedule.waiting"})
             pauses = [RETRY_SECONDS]
@@ -190,7 +190,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._waiting = {key: runs for key, runs in waiting.items() if runs}
         return min(pauses, default=math.inf)
 
-    def _look_at_job(self, key: str, runs: list[_Run], last: RunRecord | None) -> float:
+    def _check_job(self, key: str, runs: list[_Run], last: RunRecord | None) -> float:
         now, date = time.monotonic(), self._runs.now()
         pause, ready = math.inf, []
         try:

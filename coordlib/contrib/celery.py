@@ -70,7 +70,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._announced = list(self.schedule)
             records = self._runs.read()
             self._forget_removed(records)
-            pauses = [self._try(entry, records.get(name)) for name, entry in list(self.schedule.items())]
+            pauses = [
+                self._check_entry(entry, records.get(name)) for name, entry in list(self.schedule.items())
+            ]
         except (DefiniteError, IndeterminateError) as error:
             log.warning("beat waits for the cluster: %s", error, extra={"event": "schedule.waiting"})
             return RETRY_SECONDS
@@ -117,7 +119,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             for name in removed.difference(*self._beats.members().values()):
                 self._runs.replace(name, records[name], None)
 
-    def _try(self, entry: Any, record: RunRecord | None) -> float:
+    def _check_entry(self, entry: Any, record: RunRecord | None) -> float:
         """Send the task of `entry` if it is due, backing off after a failure. Return the seconds until its next check."""
         attempt, pause = self._backoffs.get(entry.name, (0.0, 0.0))
         if (left := attempt - time.monotonic()) > 0:

@@ -77,24 +77,24 @@ class ToozLock(locking.Lock):
         self._driver = driver
         self._held: list[coordlib.Lock] = []  # oldest first
 
-    def _handle(self, shared: bool = False) -> coordlib.Lock:
+    def _new_lock(self, shared: bool = False) -> coordlib.Lock:
         both = self._driver.cluster.rwlock(_name("lock", self.name))
         return both.read() if shared else both.write()
 
     @property
     def grant(self) -> coordlib.Grant | None:
         """The most recent grant of this lock, which carries the fencing token, or None if the lock is not held."""
-        return next((handle.grant for handle in self._held[-1:]), None)
+        return next((lock.grant for lock in self._held[-1:]), None)
 
     @_translated()
     def acquire(
         self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None
     ) -> bool:
         blocking, timeout = utils.convert_blocking(blocking, timeout)
-        handle = self._handle(shared)
-        if handle.acquire(blocking, timeout if blocking and timeout is not None else -1) is None:
+        lock = self._new_lock(shared)
+        if lock.acquire(blocking, timeout if blocking and timeout is not None else -1) is None:
             return False
-        self._held.append(handle)
+        self._held.append(lock)
         return True
 
     @_translated()
@@ -111,7 +111,7 @@ class ToozLock(locking.Lock):
 
     @_translated()
     def break_(self) -> bool:
-        return self._handle().break_(force=True)
+        return self._new_lock().break_(force=True)
 
 
 class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.CoordinationDriverWithExecutor):

@@ -72,13 +72,14 @@ class Watcher:
         self.start, self.stop = start, stop
         self.before: dict[bytes, bytes] = {}
         self.taken: deque[tuple[bytes, bytes]] = deque()
-        self.wake: Callable[[], object] = _nobody  # called once, at the next change; must not block or raise
+        # Called once, at the next change. It must not block or raise.
+        self.wake: Callable[[], object] = _do_nothing
 
     def changed(self, key: bytes, old: bytes) -> None:
         if key < self.start or (self.stop is not None and key >= self.stop):
             return
         self.before.setdefault(key, old)
-        wake, self.wake = self.wake, _nobody
+        wake, self.wake = self.wake, _do_nothing
         wake()
 
 
@@ -86,7 +87,7 @@ def _size_of(key: bytes, state: bytes) -> int:
     return len(key) + len(state) + ENTRY_OVERHEAD_BYTES
 
 
-def _nobody() -> None:
+def _do_nothing() -> None:
     """Do nothing. This is the `wake` callback of a watcher that has no waiting consumer."""
 
 
@@ -209,7 +210,7 @@ class Replica:
                     f"{contents.strategy.name!r}: use the same everywhere, or another name"
                 )
 
-    def _tell(self) -> None:
+    def _signal_news(self) -> None:
         if not self.has_news:
             self.has_news = True
             self.wake()
@@ -235,19 +236,19 @@ class Replica:
             try:
                 self.written = self._put(contents, key, new, None)
             except BaseException:  # a signal handler can raise at any point, as with Ctrl-C
-                self._mend()
+                self._repair()
                 raise
             if self._writes != count:  # a signal handler wrote in the meantime
-                self._mend()
+                self._repair()
             self._unfinished -= 1
-        self._tell()
+        self._signal_news()
         return old
 
-    def mend_interrupted_write(self) -> None:
+    def repair_interrupted_write(self) -> None:
         """Repair the replica if a write was interrupted. Call this before a signal handler releases that write's lock."""
         with self.lock:
             if self._unfinished:
-                self._mend()
+                self._repair()
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
         size, old_size = _size_of(key, new), _size_of(key, old) if old else 0
@@ -421,7 +422,7 @@ class Replica:
                     continue  # this timer was superseded by an earlier one
                 del contents.timed[key]
                 state, number = contents.entries.get(key, (b"", 0))
-                if number == seen or self._is_over(contents, key, state, number):
+                if number == seen or self._check_expiry(contents, key, state, number):
                     self._store(contents, key, contents.strategy.drop(state), number)
 
     def remaining_ms(self, contents: Contents, state: bytes) -> int | None:
@@ -430,7 +431,7 @@ class Replica:
         end_ms = _expiry_ms(contents.strategy, state, now_ms)
         return None if end_ms is None else max(0, end_ms - now_ms)
 
-    def _is_over(self, contents: Contents, key: bytes, state: bytes, number: int) -> bool:
+    def _check_expiry(self, contents: Contents, key: bytes, state: bytes, number: int) -> bool:
         """Return True if the value in `state` has expired. Otherwise, set a timer for it if it has a time to live."""
         now_ms = self.clock.now_ms()
         end_ms = _expiry_ms(contents.strategy, state, now_ms)
@@ -502,7 +503,7 @@ class Replica:
                     "a map with an unknown strategy: is this node older than the others?"
                 )
             contents = self.maps[id] = Contents(id)
-            self._tell()
+            self._signal_news()
         return contents
 
     def _put(self, contents: Contents, key: bytes, new: bytes, source: Place | None) -> int:
@@ -511,7 +512,7 @@ class Replica:
         if last:
             self.log.drop(last)
         number = self.log.append(contents.id, key, source)
-        if self._is_over(contents, key, new, number):
+        if self._check_expiry(contents, key, new, number):
             new = contents.strategy.drop(new)
         self._store(contents, key, new, number)
         return number
@@ -552,7 +553,7 @@ class Replica:
         self._expired.pop((contents.id, key), None)
         return False
 
-    def _mend(self) -> None:
+    def _repair(self) -> None:
         """Rebuild the log, timers and totals after an interrupted write. Each key has either its old state or its new one."""
         is_done = False
         while not is_done:
@@ -581,7 +582,7 @@ class Replica:
             if not self._count(contents, key, state, last):
                 continue
             counts[id] += 1
-            if self._is_over(contents, key, state, number):
+            if self._check_expiry(contents, key, state, number):
                 contents.timed[key] = 0
                 heapq.heappush(self._timers, (0, id, key, number))  # `expire` removes it
         self.written = self.log.last = max(self.log.last, last)
@@ -599,7 +600,7 @@ class Replica:
         """Unregister `watcher`, and wake any consumer that is waiting on it."""
         with self.lock:
             contents.watchers = tuple(other for other in contents.watchers if other is not watcher)
-            wake, watcher.wake = watcher.wake, _nobody
+            wake, watcher.wake = watcher.wake, _do_nothing
             wake()
 
     def take(self, watcher: Watcher, wake: Callable[[], object]) -> None:
@@ -609,7 +610,7 @@ class Replica:
                 taken = deque(watcher.before.items())
                 # One statement without calls, so that Ctrl-C cannot separate the two assignments.
                 watcher.taken, watcher.before = taken, {}
-            watcher.wake = _nobody if watcher.taken else wake
+            watcher.wake = _do_nothing if watcher.taken else wake
 
 
 def _expiry_ms(strategy: Strategy, state: bytes, now_ms: int) -> int | None:

@@ -155,18 +155,18 @@ class _Watch:
         self._requests[request] = clock
         if not self._is_running:
             self._is_running = True
-            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._look)
+            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._wake_overdue)
 
     def discard(self, request: Request) -> None:
         self._requests.pop(request, None)
 
-    def _look(self) -> None:
+    def _wake_overdue(self) -> None:
         for request, clock in list(self._requests.items()):
             if request.deadline_ms < clock() - WATCH_SECONDS * 1000 and request.wake is not None:
                 request.wake()
         self._is_running = bool(self._requests)
         if self._is_running:
-            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._look)
+            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._wake_overdue)
 
 
 _watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch]] = WeakKeyDictionary()

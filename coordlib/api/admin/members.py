@@ -25,7 +25,7 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncMembers", "MemberInfo", "Members"]
 
-LOOK_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05
 INCOMPLETE: Final = "incomplete"
 _UNDER_WAY: Final = (REPLACED, LEAVING, "joining", INCOMPLETE)
 
@@ -166,7 +166,7 @@ class _MembersBase:
                 raise CommitTimeout(
                     f"the change of members is not complete, and continues in the background: {why}"
                 )
-            yield Pause(LOOK_SECONDS)
+            yield Pause(POLL_SECONDS)
 
 
 def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:

@@ -22,22 +22,22 @@ from coordlib.wire.messages import Piece, RequestKind
 __all__ = ["backup_gen", "limit_history_gen", "pieces_gen", "stream_gen", "transfer_gen"]
 
 ATTEMPTS: Final = 3
-LOOK_SECONDS: Final = 0.02
+POLL_SECONDS: Final = 0.02
 
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
     """Transfer the leadership to another member, and return the new leader's name. See `Cluster.transfer_leadership`."""
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
-    look = cbor.encode_interruptibly((0, ""))
-    term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, look)
+    status_query = cbor.encode_interruptibly((0, ""))
+    term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
     # Include the term, so that a retransmitted request cannot depose the next leader.
     _, leader, is_under_way = yield from ask_gen(
         node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target))
     )
     while is_under_way and node.clock() < deadline_ms:
-        yield Pause(LOOK_SECONDS)
-        _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, look)
+        yield Pause(POLL_SECONDS)
+        _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
     if leader == target or (not target and leader != before):
         return str(leader)
     raise CommitTimeout(

@@ -154,25 +154,25 @@ class _Memberships:
     """A `Node.component` that tracks the membership of each group object in this process. A forked child starts with none."""
 
     def __init__(self, node: Node) -> None:
-        self.by_handle: dict[_GroupBase, _Membership] = {}
+        self.by_group: dict[_GroupBase, _Membership] = {}
         self._listened: dict[NodeDriver, None] = {}  # one for each shard
 
-    def add(self, handle: _GroupBase, membership: _Membership) -> None:
+    def add(self, group: _GroupBase, membership: _Membership) -> None:
         """Register `membership`, so that it is renewed in every new session."""
-        driver = membership.driver = handle._node.driver
-        self.by_handle[handle] = membership
+        driver = membership.driver = group._node.driver
+        self.by_group[group] = membership
         if driver not in self._listened:
             self._listened[driver] = None
             driver.add_listener(partial(self._session_changed, driver))
         membership.renew(driver, driver.view)
 
     def _session_changed(self, driver: RequestDriver, view: SessionView, state: SessionState) -> None:
-        for membership in list(self.by_handle.values()):
+        for membership in list(self.by_group.values()):
             if membership.driver is driver:
                 membership.renew(driver, view)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        self.by_handle.clear()
+        self.by_group.clear()
 
 
 class _GroupBase:
@@ -189,7 +189,7 @@ class _GroupBase:
     @property
     def member(self) -> str | None:
         """The name under which this object has joined the group in this process, or None if it has not joined."""
-        membership = self._node.component(_Memberships).by_handle.get(self)
+        membership = self._node.component(_Memberships).by_group.get(self)
         return None if membership is None else membership.member
 
     def _join_gen(self, payload: Any, member: str | None, unique: str) -> OpGen[str]:
@@ -202,7 +202,7 @@ class _GroupBase:
         except BaseException:
             yield from membership.withdraw_gen()
             raise
-        before = memberships.by_handle.get(self)
+        before = memberships.by_group.get(self)
         memberships.add(self, membership)
         if before is not None:
             with suppress(CoordError):  # the removal continues in the background, and the later join wins
@@ -210,7 +210,7 @@ class _GroupBase:
         return member
 
     def _leave_gen(self) -> OpGen[None]:
-        membership = self._node.component(_Memberships).by_handle.pop(self, None)
+        membership = self._node.component(_Memberships).by_group.pop(self, None)
         if membership is not None:
             yield from membership.end_gen()
 
