@@ -104,7 +104,7 @@ class Maps(Kind):
     @command(32, KeyRole.CLIENT)
     def put(self, name: Name, key: Key, value: Value) -> Reply:
         """Set `key` to `value`, and reply with the revision."""
-        return self._make({name: {key: value}})
+        return self._apply({name: {key: value}})
 
     @command(33, KeyRole.CLIENT)
     def insert(self, name: Name, key: Key, value: Value) -> Reply:
@@ -117,7 +117,7 @@ class Maps(Kind):
         present = self._record(name, key)
         if present is not None:
             raise _exists(present)
-        return self._make({name: {key: value}})
+        return self._apply({name: {key: value}})
 
     @command(34, KeyRole.CLIENT)
     def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> Reply:
@@ -125,7 +125,7 @@ class Maps(Kind):
         present = self._record(name, key)
         if present is not None:
             return present[_PREFIX:], False, self.context.index
-        return value, True, *self._make({name: {key: _with_ttl(value, ttl_ms)}})
+        return value, True, *self._apply({name: {key: _with_ttl(value, ttl_ms)}})
 
     @command(35, KeyRole.CLIENT)
     def delete(self, name: Name, key: Key) -> Reply:
@@ -149,7 +149,7 @@ class Maps(Kind):
     @command(38, KeyRole.CLIENT)
     def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> Reply:
         """Set several keys atomically, and reply with the revision."""
-        return self._make({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
+        return self._apply({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
 
     @command(39, KeyRole.CLIENT)
     def clear(self, name: Name) -> Reply:
@@ -192,7 +192,7 @@ class Maps(Kind):
         current = None if record is None else record[_PREFIX:]
         if current != expected:
             return False, current, self.context.index
-        return True, None, *self._make({name: {key: _with_ttl(new, ttl_ms)}})
+        return True, None, *self._apply({name: {key: _with_ttl(new, ttl_ms)}})
 
     @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
@@ -211,13 +211,13 @@ class Maps(Kind):
             self._check_keep_history(name, changes_max, age_ms_max)
         history = self.histories.get(name) or self._begin_history(name)
         history.configure(*settings)
-        if not history.count and self._has_ceased(name):
+        if not history.count and self._is_defunct(name):
             self._forget(name)
         return (self.context.index,)
 
     @keep_history.before_append
     def _check_keep_history(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
-        others = sum([each != name and not self._has_ceased(each) for each in self.histories])
+        others = sum([each != name and not self._is_defunct(each) for each in self.histories])
         if others >= 2 * self.context.limits.maps_max:
             raise exceeded("maps_max", self.context.limits.maps_max, others + 1)
 
@@ -291,7 +291,7 @@ class Maps(Kind):
             QuotaExceeded: The new value does not fit in 64 bits.
         """
         value = self._sum(name, key, amount)
-        return value, *self._make({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
+        return value, *self._apply({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
 
     @add.before_append
     def _check_add(self, name: bytes, key: bytes, amount: int, ttl_ms: int | None) -> None:
@@ -322,7 +322,7 @@ class Maps(Kind):
     def end_sessions(self, sessions: list[int]) -> None:
         for session in sessions:
             for place in self.expiries.of_session(session):
-                self._end(*place)
+                self._expire(*place)
 
     def _expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
         """Return a key's expiry, or None if it has none. Obsolete entries left by `clear` on a large map are ignored."""
@@ -331,7 +331,7 @@ class Maps(Kind):
             return None
         return expiry
 
-    def _end(self, name: bytes, key: bytes) -> None:
+    def _expire(self, name: bytes, key: bytes) -> None:
         """Remove an expired key, together with its entry in the expiry index."""
         if self._expiry(name, key) is not None:
             self._remove(name, key)
@@ -342,7 +342,7 @@ class Maps(Kind):
         """Remove expired keys and old history. Each call does a few milliseconds of work; `due_ms` shows if more remains."""
         now_ms = self.context.now_ms
         for place in self.expiries.due(now_ms, ENDED_MAX):
-            self._end(*place)
+            self._expire(*place)
         if self.cleared:
             self._drop_obsolete_expiries(min(self.cleared))
         self._shrink_histories()
@@ -353,7 +353,7 @@ class Maps(Kind):
                 before = history.count
                 self.history_bytes -= history.drop_due(now_ms)
                 dropped += before - history.count
-                if not history.count and self._has_ceased(name):
+                if not history.count and self._is_defunct(name):
                     self._forget(name)
                 if dropped >= DROPS_MAX:
                     break
@@ -508,7 +508,7 @@ class Maps(Kind):
                 elif len(self.expiries):
                     self.expiries.discard(name, key)
                 self.revisions[name] = index
-                self._note(name, key, new, old)
+                self._record_change(name, key, new, old)
 
     def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> ExpiryEntry | None:
         """Return the expiry that `key` will have once `new` is written, or None if the key will be permanent."""
@@ -608,7 +608,7 @@ class Maps(Kind):
             UsageError, RevisionCompacted: See `versions`.
         """
         wanted = self.revisions.get(name, 0) if revision is None else revision
-        source = self._at(name, wanted)
+        source = self._as_of(name, wanted)
         if source is None:
             return wanted, True, []
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
@@ -630,10 +630,10 @@ class Maps(Kind):
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> Reply:
         """Reply with the number of keys at `revision`, or None if the caller should retry. Errors are as for `versions`."""
-        source = self._at(name, revision)
+        source = self._as_of(name, revision)
         return (None if source is None else len(source),)
 
-    def _at(self, name: bytes, revision: int) -> BytesTable | TableView | None:
+    def _as_of(self, name: bytes, revision: int) -> BytesTable | TableView | None:
         """
         Return the map as of `revision`, or None if that view is still being rebuilt and the caller should retry.
 
@@ -843,7 +843,7 @@ class Maps(Kind):
 
     # --- history ------------------------------------------------------------------------------------------
 
-    def _note(self, name: bytes, key: bytes, new: bytes | None, old: bytes | None) -> None:
+    def _record_change(self, name: bytes, key: bytes, new: bytes | None, old: bytes | None) -> None:
         """Add a change to the history of a map, and drop old ones if there are too many."""
         context = self.context
         self._announce(name, key)
@@ -869,7 +869,7 @@ class Maps(Kind):
         limits = self.context.limits
         if len(self.histories) >= 3 * limits.maps_max:
             ceased = [
-                (each.revision, other) for other, each in self.histories.items() if self._has_ceased(other)
+                (each.revision, other) for other, each in self.histories.items() if self._is_defunct(other)
             ]
             for _, oldest in nsmallest(1 + limits.maps_max // 16, ceased):
                 self._forget(oldest)
@@ -880,7 +880,7 @@ class Maps(Kind):
     def _default_history(self) -> tuple[int, int]:
         return self.context.limits.history_changes_max, self.context.limits.history_age_ms_max
 
-    def _has_ceased(self, name: bytes) -> bool:
+    def _is_defunct(self, name: bytes) -> bool:
         """Return True if the map has neither keys nor custom settings, so that only its history remains."""
         history = self.histories[name]
         return name not in self.maps and (history.changes_max, history.age_ms_max) == self._default_history
@@ -902,7 +902,7 @@ class Maps(Kind):
             history = self.histories[name]
             while history.count and self.history_bytes > wanted:
                 self.history_bytes -= history.drop(1)
-            if not history.count and self._has_ceased(name):
+            if not history.count and self._is_defunct(name):
                 self._forget(name)
 
     # --- state --------------------------------------------------------------------------------------------
@@ -957,7 +957,7 @@ class Maps(Kind):
         total = sum([history.size_bytes for history in self.histories.values()])
         invariant(self.history_bytes == total, "size of all histories")
 
-    def _make(self, changes: Changes) -> Reply:
+    def _apply(self, changes: Changes) -> Reply:
         """Check `changes` against the limits and apply them. Return a reply that contains the revision."""
         self.context.check_room(self.growth(changes))
         self.change(changes)
@@ -986,7 +986,7 @@ class Maps(Kind):
         if len(self.expiries):
             self.expiries.discard(name, key)
         self.revisions[name] = self.context.index
-        self._note(name, key, None, record)
+        self._record_change(name, key, None, record)
         if not len(table):
             del self.maps[name], self.revisions[name]
         return record[_PREFIX:]

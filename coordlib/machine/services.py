@@ -44,7 +44,7 @@ class Services(Kind):
         record = self.table.get(key)
         if record is None or decode(record)[0] != instance:
             self.table.put(key, encode((instance, context.date_ms)))
-            self._note(context.session, service)
+            self._add_to_indexes(context.session, service)
         return (record is None,)
 
     @register.before_append
@@ -95,7 +95,7 @@ class Services(Kind):
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         super().load(table, key, record)
-        self._note(*_parts(key))
+        self._add_to_indexes(*_parts(key))
 
     def usage(self) -> dict[str, int]:
         return {"services_max": len(self.table)}
@@ -114,7 +114,7 @@ class Services(Kind):
             "a service of a session that has ended",
         )
 
-    def _note(self, session: int, service: str) -> None:
+    def _add_to_indexes(self, session: int, service: str) -> None:
         self._by_session.setdefault(session, {})[service] = None
         self._by_name.setdefault(service, {})[session] = None
 

@@ -277,7 +277,7 @@ class Streams(Kind):
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
         """Return True if the stream's version matches `expected`, and it has been deleted up to exactly version `deleted`."""
-        return _fits(self._version(stream), expected) and self._deleted(stream) == deleted
+        return _is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
     def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
@@ -384,7 +384,7 @@ class Streams(Kind):
         stop = last if is_backward else min(last, after + limit_events)
         while after < stop:
             # Trails only point backwards, so a page has to be read starting from its last event.
-            events, rest = self._back(self._at(end, stop), after, limit_events, limit_bytes)
+            events, rest = self._read_backwards(self._seek(end, stop), after, limit_events, limit_bytes)
             if is_backward and events:
                 return *head, rest.version > after, events
             if rest.version == after:
@@ -439,7 +439,7 @@ class Streams(Kind):
             return after, []
         events = self.context.events.read(position, self.next - position, min(limit_bytes, PAGE_BYTES_MAX))
         after = with_gaps(self.gaps, position + len(events) - 1)
-        return after, self._wanted(position, events, category, types)
+        return after, self._filter(position, events, category, types)
 
     @feed.waits_for
     def _feed_topics(self, after: int, category: bytes | None, types: Sequence[str], *_: object) -> Topics:
@@ -499,7 +499,7 @@ class Streams(Kind):
         position = stop - count if is_backward else first
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
         if not is_backward:
-            wanted = self._wanted(position, events, category, types)
+            wanted = self._filter(position, events, category, types)
             return (
                 self.context.index,
                 with_gaps(gaps, position + len(events) - 1),
@@ -509,7 +509,7 @@ class Streams(Kind):
         while position + len(events) < stop:  # the page is full, or the file has ended
             position = max(position + len(events), stop - len(events))
             events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
-        wanted = self._wanted(position, events, category, types)
+        wanted = self._filter(position, events, category, types)
         return self.context.index, after, with_gaps(gaps, position), wanted[::-1]
 
     @query(93, KeyRole.READ_ONLY)
@@ -520,7 +520,7 @@ class Streams(Kind):
         """
         return self._receipt(stream, id)
 
-    def _wanted(
+    def _filter(
         self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]
     ) -> list[bytes]:
         """Filter `events`, which start at `position`, by category and type, and remove those of deleted streams."""
@@ -564,7 +564,7 @@ class Streams(Kind):
         """Return True if the event at `place` has not been dropped."""
         return place.version > 0 and place.position() >= self._oldest
 
-    def _at(self, place: _Place, version: int) -> _Place:
+    def _seek(self, place: _Place, version: int) -> _Place:
         """Follow the trail back from `place` to `version`, stopping early if the earlier events have been dropped."""
         while place.version > version:
             for level in reversed(range(len(place.trail) // 8)):
@@ -576,7 +576,7 @@ class Streams(Kind):
                 break
         return place
 
-    def _back(
+    def _read_backwards(
         self, place: _Place, after: int, limit_events: int, limit_bytes: int
     ) -> tuple[list[bytes], _Place]:
         """Read events backwards from `place` to just above version `after`. Return them and the place that precedes them."""
@@ -681,12 +681,12 @@ def check_digest(known: int, digest: int) -> None:
         )
 
 
-def _fits(version: int, expected: int) -> bool:
+def _is_expected(version: int, expected: int) -> bool:
     return expected == ANY or (version > 0 if expected == EXISTS else version == expected)
 
 
 def _check_version(version: int, expected: int) -> None:
-    if not _fits(version, expected):
+    if not _is_expected(version, expected):
         raise VersionConflict(
             f"the stream is at version {version}, and {_WORDS.get(expected, expected)} was expected. Nothing was changed: read "
             "the new events, and decide again",

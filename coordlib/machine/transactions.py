@@ -182,7 +182,7 @@ class Transactions(Kind):
             ConditionFailed: The gtid was minted too far ahead of transaction time. Nothing was decided.
         """
         if gtid:
-            known = self._known(gtid)
+            known = self._checked_outcome_of(gtid)
             if known is not None:
                 return known.reply()
         _check_participants(gtid, participants)
@@ -242,7 +242,7 @@ class Transactions(Kind):
         Raises:
             ConditionFailed: The gtid was minted too far ahead of transaction time.
         """
-        outcome = self._known(gtid)
+        outcome = self._checked_outcome_of(gtid)
         if outcome is None:
             outcome = self._abort(gtid, "resolved")
         return outcome[:3]
@@ -270,7 +270,7 @@ class Transactions(Kind):
         Record that the given (gtid, branch) pairs have carried out their decisions, and reply with how many were
         pending.
         """
-        count = sum([self._clear(gtid, branch) for gtid, branch in branches])
+        count = sum([self._finish_branch(gtid, branch) for gtid, branch in branches])
         self._tidy()
         return (count,)
 
@@ -293,7 +293,7 @@ class Transactions(Kind):
             _, oldest = min([(index, noted) for noted, index in self._noted.items()])
             self.heuristics.delete(oldest)
             del self._noted[oldest]
-        return (self._clear(gtid, branch),)
+        return (self._finish_branch(gtid, branch),)
 
     @command(68, KeyRole.MEMBER)
     def skip(self, horizon_ms: Time) -> Reply:
@@ -379,7 +379,7 @@ class Transactions(Kind):
         time in ms, the pending participants as [resource, node, branch] rows, and the heuristic outcomes as [branch,
         outcome, person, date in ms] rows.
         """
-        outcome = self._remembered(gtid) or _Outcome(TxStatus.NONE.value, "", 0)
+        outcome = self._outcome_of(gtid) or _Outcome(TxStatus.NONE.value, "", 0)
         notes = [
             (key[GTID_BYTES:], *decode(self.heuristics.get(key) or b"")[:3])
             for key in sorted([key for key in self._noted if key[:GTID_BYTES] == gtid])
@@ -518,7 +518,7 @@ class Transactions(Kind):
             return _Outcome(TxStatus.ABORTED.value, _REASONS[line.kind], line.revision, 0, line.failed)
         return None
 
-    def _remembered(self, gtid: bytes) -> _Outcome | None:
+    def _outcome_of(self, gtid: bytes) -> _Outcome | None:
         """Return a transaction's outcome, whether recorded or implied by its age, or None if it is still undecided."""
         outcome = self._recorded(gtid)
         if outcome is not None:
@@ -530,12 +530,12 @@ class Transactions(Kind):
             return _Outcome(TxStatus.ABORTED.value, "deadline", 0)
         return None
 
-    def _known(self, gtid: bytes) -> _Outcome | None:
+    def _checked_outcome_of(self, gtid: bytes) -> _Outcome | None:
         """
-        Return a transaction's outcome like `_remembered`, but raise ConditionFailed if its gtid is too far in the
+        Return a transaction's outcome like `_outcome_of`, but raise ConditionFailed if its gtid is too far in the
         future.
         """
-        outcome = self._remembered(gtid)
+        outcome = self._outcome_of(gtid)
         now_ms = self.now_ms
         if outcome is None and _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
             # Its record would have to be kept until its mint time, so the number and age of such records would be
@@ -568,7 +568,7 @@ class Transactions(Kind):
         else:
             self.finished.insert(gtid, Line(outcome.branch, outcome.revision, outcome.failed))
 
-    def _clear(self, gtid: bytes, branch: bytes) -> bool:
+    def _finish_branch(self, gtid: bytes, branch: bytes) -> bool:
         """Record that a branch has carried out the decision, and return True if it was pending."""
         self.context.unpin(gtid, branch)
         if gtid not in self._pending:

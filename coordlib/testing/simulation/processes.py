@@ -73,7 +73,7 @@ __all__ = [
 ]
 
 WALL_MS = 1_800_000_000_000  # later than the epoch of every id layout
-PAUSED_LOOK_MS = 10
+PAUSED_POLL_MS = 10
 QUORUM_SHARE = 0.3  # the share of members that read by quorum, while others read by lease
 
 
@@ -211,7 +211,7 @@ class RunningOperation:
         process = self.process
         world = process.world
 
-        def look() -> None:
+        def on_timer() -> None:
             if request is not self.request or not process.is_up:
                 return
             if process.is_paused or process.clock() < at_ms:
@@ -222,8 +222,8 @@ class RunningOperation:
             self._request_ended(request)
 
         if at_ms < FOREVER_MS:
-            soonest = world.now + (PAUSED_LOOK_MS if process.is_paused else 1)
-            world.at(max(soonest, process._world_time(at_ms)), look)
+            soonest = world.now + (PAUSED_POLL_MS if process.is_paused else 1)
+            world.at(max(soonest, process._world_time(at_ms)), on_timer)
 
     def _end(self, result: Any, error: CoordError | CancelledError | None) -> None:
         self.result, self.error, self.is_done = result, error, True

@@ -242,16 +242,16 @@ class ThreadScheduler:
     def _arm(self, thread: SimulatedThread, deadline_ms: int) -> None:
         serial = thread.serial
 
-        def look() -> None:
+        def on_timer() -> None:
             if thread.serial != serial or not thread.is_waiting or not thread.host.is_running:
                 return
             if thread.host.clock() < deadline_ms:  # the process's clock has been slowed down since
-                self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), look)
+                self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), on_timer)
                 return
             self._leave(thread)
             self._make_runnable(thread)
 
-        self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), look)
+        self.world.at(max(self.world.now + 1, thread.host.world_time(deadline_ms)), on_timer)
 
     def _leave(self, thread: SimulatedThread) -> None:
         thread.is_waiting = False
