@@ -1,12 +1,13 @@
 """
-`make bench`: a client of coordlib with default settings, beside a peer that does the same work.
+The benchmarks that `make bench` runs. They compare a coordlib client, with default settings, to a peer that does the
+same work.
 
-    measurements  the rows, and the rounds in which both sides take turns
-    stage         servers and worker processes on loopback
-    clients       the operations of coordlib and of etcd
-    transfers     a transaction over two databases, with coordlib and by hand
-    shop          an order over two web services, with coordlib and by hand
+    measurements  the rows of the table, and the rounds in which the two sides alternate
+    stage         servers and worker processes on the loopback interface
+    clients       the same operations for coordlib and for etcd
+    transfers     a transaction across two databases, with coordlib and by hand
+    shop          an order across two web services, with coordlib and by hand
     loads         ways to call an operation and time it
     report        the tables and the plot
-    soak          `make soak`: do memory, descriptors and disk level off under a long load?
+    soak          `make soak`, which checks that memory, descriptors and disk use level off under a long load
 """

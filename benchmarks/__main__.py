@@ -1,4 +1,4 @@
-"""Measure a client of coordlib beside a peer that does the same work. Needs etcd and PostgreSQL."""
+"""Compare a coordlib client with a peer that does the same work. Requires etcd and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from benchmarks.report import PAGES, ROOT, Report, heading
 from coordlib.errors import CoordError
 
 ROUNDS: Final = 7
-"""Of two equal sides, one wins all rounds in 1 of 64 runs."""
+"""The number of rounds. If both sides are equally fast, one of them wins every round by chance in only 1 of 64 runs."""
 
 
 def _conditions() -> str:
@@ -39,11 +39,17 @@ def _options() -> argparse.Namespace:
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
-        "--quick", action="store_true", help="one short round, few clients: the figures mean little"
+        "--quick",
+        action="store_true",
+        help="run one short round with few clients; the figures are not reliable",
     )
     mode.add_argument("--publish", action="store_true", help=f"write the figures into {' and '.join(PAGES)}")
-    parser.add_argument("--dir", default="/var/tmp", help="for the servers' files: this disk is measured")
-    parser.add_argument("--out", type=Path, default=ROOT / "build", help="for the plot and the rounds")
+    parser.add_argument(
+        "--dir", default="/var/tmp", help="the directory for the servers' files, on the disk to measure"
+    )
+    parser.add_argument(
+        "--out", type=Path, default=ROOT / "build", help="the directory for the plot and the raw results"
+    )
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in MEASUREMENTS]:
         parser.error(f"there is no {unknown[0]!r}: choose from {', '.join(MEASUREMENTS)}")
@@ -51,7 +57,7 @@ def _options() -> argparse.Namespace:
 
 
 def main() -> int:
-    """Print each row when it is done. A measurement that fails does not stop the others, but the exit code is 1."""
+    """Run the measurements and print their rows. If one fails, run the others anyway and return exit code 1."""
     options, began = _options(), monotonic()
     tempfile.tempdir = options.dir
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped

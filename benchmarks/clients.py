@@ -1,7 +1,7 @@
 """
-The same operations in coordlib and in etcd. An operation takes the number of the call.
+Clients that perform the same operations on coordlib and on etcd. Each operation takes the sequence number of the call.
 
-Each client lives in a worker process of its own, and only etcd's workers import gRPC.
+Each client runs in its own worker process, and only the etcd workers import gRPC.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ KEYS: Final = 1000
 SESSION_SECONDS: Final = 10
 """The default `session_ttl` of coordlib."""
 LONG_LEASE_SECONDS: Final = 3600
-"""One lease of etcd serves all locks of a client, and outlasts the measurement."""
+"""The TTL of the single etcd lease that a client uses for all its locks. It outlasts the measurement."""
 OUTAGE_TIMEOUT_SECONDS: Final = 0.1
-"""Without a timeout, etcd waits 7 s for a put that went to the dead leader."""
+"""The timeout for an etcd put during a failover. Without it, etcd waits 7 s for a put that was sent to the dead leader."""
 
 _names: Final = (f"lock-{os.getpid()}-{number}" for number in count())
 
@@ -36,7 +36,7 @@ def _key(number: int) -> str:
 
 
 class Coordlib:
-    """A client for threads."""
+    """A blocking coordlib client."""
 
     def __init__(self, address: dict[str, Any]) -> None:
         self._cluster = coordlib.connect(**address)
@@ -65,17 +65,17 @@ class Coordlib:
         lock.release(wait=False)
 
     def watch(self, on_change: Callable[[Any], None]) -> None:
-        """Call a function with each new value of the first key."""
+        """Call `on_change` with each new value of the first key."""
         self._watch = self._map.watch(_key(0), on_change=lambda change: on_change(change.value))
 
     def hold(self) -> Callable[[], bool]:
-        """Take a lock for good. Return a function that says whether it is still held."""
+        """Acquire a lock and never release it. Return a function that checks whether the lock is still held."""
         grant = self._cluster.lock(next(_names)).acquire()
         return lambda: grant is not None and not grant.lost
 
 
 class AsyncCoordlib:
-    """A client for asyncio."""
+    """An asyncio coordlib client."""
 
     @classmethod
     async def open(cls, address: dict[str, Any]) -> Self:
@@ -97,10 +97,10 @@ class AsyncCoordlib:
 
 class Etcd:
     """
-    A client for threads: the blocking stubs of grpcio, with the messages of aetcd.
+    A blocking etcd client that uses grpcio's stubs with aetcd's message classes.
 
-    The package etcd3 makes the same calls, but its messages load only with the slow, pure protobuf.
-    Its lock also needs more requests than the one here.
+    The etcd3 package makes the same calls, but its messages load only with the slow pure-Python protobuf, and its lock
+    needs more requests than this one.
     """
 
     def __init__(self, address: str) -> None:
@@ -143,10 +143,10 @@ class Etcd:
     lock_without_wait = lock
 
     def watch(self, on_change: Callable[[bytes], None]) -> None:
-        """See `Coordlib.watch`."""
+        """Call `on_change` with each new value of the first key."""
         request = self._rpc.WatchRequest(create_request=self._rpc.WatchCreateRequest(key=_key(0).encode()))
         responses = self._rpc.WatchStub(self._channel).Watch(iter([request]))
-        next(responses)  # the watch exists
+        next(responses)  # confirms that the watch was created
 
         def follow() -> None:
             for response in responses:
@@ -156,7 +156,11 @@ class Etcd:
         threading.Thread(target=follow, daemon=True).start()
 
     def hold(self) -> Callable[[], bool]:
-        """See `Coordlib.hold`. As in etcd's Go client, one stream renews the lease three times in each TTL."""
+        """
+        Acquire a lock and never release it. Return a function that checks whether the lock is still held.
+
+        As in etcd's Go client, a single stream renews the lease three times per TTL.
+        """
         lease = self._grant(SESSION_SECONDS)
         self._acquire(next(_names).encode(), lease)
 
@@ -172,7 +176,7 @@ class Etcd:
 
 
 class AsyncEtcd:
-    """A client for asyncio: aetcd."""
+    """An asyncio etcd client that uses aetcd."""
 
     @classmethod
     async def open(cls, address: str) -> Self:

@@ -1,7 +1,8 @@
 """
-What runs in the workers. A load takes the worker's object first, calls one of its operations, and returns figures.
+The loads that run in the worker processes.
 
-A call that fails ends the measurement: no figure leaves it out.
+A load takes the worker's object as its first argument, calls one of that object's operations, and returns the measured
+figures. A failed call aborts the measurement, so that failures are never silently left out of a figure.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from benchmarks.clients import VALUE
 Figures = list[float]
 
 CALLS_PER_SECOND: Final = 100
-"""Of a paced load."""
+"""The rate at which a paced load starts calls."""
 _TIME: Final = struct.Struct("d")
 
 
@@ -33,7 +34,7 @@ def percentiles(times: Iterable[float]) -> Figures:
 
 
 def time_calls(call: Callable[[int], object], seconds: float) -> Figures:
-    """Make one call after the other, and at least one. Return the percentiles of their times."""
+    """Call `call` repeatedly for `seconds`, and at least once. Return the median and 99th percentile of the latency."""
     times: list[float] = []
     deadline = monotonic() + seconds
     while (began := monotonic()) < deadline or not times:
@@ -43,12 +44,12 @@ def time_calls(call: Callable[[int], object], seconds: float) -> Figures:
 
 
 def in_loop(client: object, operation: str, seconds: float) -> Figures:
-    """See `time_calls`."""
+    """Call the client's `operation` repeatedly for `seconds`. Return the median and 99th percentile of the latency."""
     return time_calls(getattr(client, operation), seconds)
 
 
 async def paced(client: object, operation: str, seconds: float) -> Figures:
-    """Begin calls at a fixed rate, so that a slow one does not hold back the next. Return the percentiles of their times."""
+    """Start calls at a fixed rate, so that a slow call does not delay the next. Return the latency percentiles."""
     call, calls = getattr(client, operation), []
 
     async def timed(number: int, began: float) -> float:
@@ -63,7 +64,11 @@ async def paced(client: object, operation: str, seconds: float) -> Figures:
 
 
 def in_threads(client: object, operation: str, threads: int, seconds: float) -> Figures:
-    """Return the calls per second of all threads. The number of a call, modulo `threads`, is that of its thread."""
+    """
+    Call `operation` from several threads, and return the total number of calls per second.
+
+    The number passed to each call, modulo `threads`, identifies the calling thread.
+    """
     call, ready = getattr(client, operation), threading.Barrier(threads + 1)
 
     def work(thread: int) -> int:
@@ -82,7 +87,7 @@ def in_threads(client: object, operation: str, threads: int, seconds: float) -> 
 
 
 async def in_tasks(client: object, operation: str, tasks: int, seconds: float) -> Figures:
-    """Return the calls per second of all tasks."""
+    """Call `operation` from several asyncio tasks, and return the total number of calls per second."""
     call, numbers, start = getattr(client, operation), count(), monotonic()
 
     async def work() -> None:
@@ -95,19 +100,19 @@ async def in_tasks(client: object, operation: str, tasks: int, seconds: float) -
 
 
 def put_in_outage(client: Any) -> None:
-    """Return when a put has succeeded."""
+    """Put a value during a failover, and return once the put has succeeded."""
     client.put_in_outage(0)
 
 
 def put_times(client: Any, puts: int) -> None:
-    """Put the time into the watched key, with pauses. All processes of a machine share this clock."""
+    """Write the current monotonic time, which all processes on a machine share, to the watched key `puts` times."""
     for _ in range(puts):
         client.put(0, _TIME.pack(monotonic()) + VALUE[_TIME.size :])
         sleep(1 / CALLS_PER_SECOND)
 
 
 class Watcher:
-    """A client that watches the key of `put_times`."""
+    """A client that watches the key that `put_times` writes, and records the delay of each change."""
 
     def __init__(self, connect: Callable[[], Any]) -> None:
         self._delays: SimpleQueue[float] = SimpleQueue()
@@ -120,25 +125,25 @@ class Watcher:
 
 
 class Holders:
-    """Clients that hold a lock each, and do nothing else."""
+    """A set of idle clients, each of which holds one lock."""
 
     def __init__(self, connect: Callable[[], Any], clients: int) -> None:
         self._clients = [connect() for _ in range(clients)]
         self._is_held = [client.hold() for client in self._clients]
 
     def check(self) -> None:
-        """Raise if a lock was lost: its client would cost the servers nothing."""
+        """Raise RuntimeError if any client has lost its lock, because that would understate the load on the servers."""
         if not all(is_held() for is_held in self._is_held):
             raise RuntimeError("an idle client has lost its lock")
 
 
 def begin_scene(_: object, scene: Callable[[], None]) -> None:
-    """Let an application do this until it ends."""
+    """Run `scene` in a background thread of the application until the process exits."""
     threading.Thread(target=scene, daemon=True).start()
 
 
 def idle() -> None:
-    """The scene of an application that does nothing."""
+    """Simulate an application that does nothing."""
 
 
 def busy() -> None:

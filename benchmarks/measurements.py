@@ -1,7 +1,8 @@
 """
-The rows of the benchmark, and how each is measured.
+The rows of the benchmark, and how each of them is measured.
 
-A measurement starts its own servers, and has two sides: coordlib and a peer. Both warm up, and then take turns in rounds.
+A measurement starts its own servers and has two sides, coordlib and a peer. Both sides warm up, and then take turns for
+several rounds.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from coordlib.testing.databases import PostgreSQLServer
 __all__ = ["MEASUREMENTS", "Measurement", "Rounds"]
 
 Side = Callable[[float], Figures]
-"""Runs one round of so many seconds, and returns a figure for each row."""
+"""A function that runs one round for the given number of seconds, and returns a figure for each row."""
 Rounds = list[list[float]]
-"""Of one row: coordlib's figure and the peer's, for each round."""
+"""The results of one row: a pair of coordlib's figure and the peer's figure for each round."""
 
 IDLE_CLIENTS: Final = 500
 CLIENTS_PER_WORKER: Final = 25
@@ -48,13 +49,15 @@ asyncio.run(main())
 @dataclass(frozen=True)
 class Measurement:
     """
+    A comparison between coordlib and a peer, which produces one or more rows of the table.
+
     Attributes:
-        titles: One for each row. Where coordlib does less than the peer, the title says so.
-        sides: Starts the processes. Returns the side of coordlib, and that of the peer.
-        seconds: Of one side in one round. 0: a round takes as long as it takes, and nothing warms up.
-        unit: "s" for a time, "/s" for a rate, "%" for a share of one core.
-        takes_turns: False: the sides run one after the other, because together they would overload two cores. Each starts
-            its processes in its first round.
+        titles: The title of each row. If coordlib does less work than the peer, the title says so.
+        sides: A function that starts the processes, and returns coordlib's side followed by the peer's.
+        seconds: How long each side runs in one round. If 0, rounds have no fixed length and there is no warm-up.
+        unit: "s" for a time, "/s" for a rate, or "%" for a share of one core.
+        takes_turns: If False, one side runs all its rounds before the other, because together they would overload two
+            cores. Each side then starts its processes in its first round.
     """
 
     titles: Sequence[str]
@@ -66,7 +69,7 @@ class Measurement:
     is_on_request: bool = False
 
     def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
-        """Return the rounds of each row, by its title."""
+        """Run the measurement, and return the results of each row, keyed by its title."""
         seconds = min(self.seconds, QUICK_SECONDS) if is_quick else self.seconds
         results = {title: [[0.0, 0.0] for _ in range(rounds)] for title in self.titles}
         for places in [(0, 1)] if self.takes_turns else [(0,), (1,)]:
@@ -75,7 +78,7 @@ class Measurement:
                 for place in places if seconds else ():
                     sides[place](min(seconds, WARM_UP_SECONDS))
                 for number in range(rounds):
-                    # A drift of the machine must favour neither.
+                    # Alternate the order, so that a drift in the machine's speed favours neither side.
                     for place in reversed(places) if number % 2 else places:
                         for title, figure in zip(self.titles, sides[place](seconds), strict=False):
                             results[title][number][place] = float(f"{figure:.4g}")
@@ -87,7 +90,7 @@ def _both(stage: Stage) -> tuple[CoordlibServers, EtcdServers]:
 
 
 def _calls(load: Callable[..., object], *arguments: object) -> Callable[[Stage], list[Side]]:
-    """Put a load on one client of each system."""
+    """Return a `sides` function that runs `load` on one client of each system."""
 
     def sides(stage: Stage) -> list[Side]:
         makers = [each.connect_async if load is loads.in_tasks else each.connect for each in _both(stage)]
@@ -102,7 +105,11 @@ def _control(stage: Stage) -> list[Side]:
 
 
 def _scene(scene: Callable[[], None], operation: str, stage: Stage) -> list[Side]:
-    """The applications that have started the members also stand beside the servers of etcd."""
+    """
+    Return sides that call `operation` at a fixed rate while three applications run `scene`.
+
+    The applications that started coordlib's members also keep running while etcd is measured.
+    """
     ours, theirs = _both(stage)
     workers = stage.workers(ours.connect_async, theirs.connect_async)
     for application in ours.applications.values():
@@ -130,7 +137,7 @@ def _idle_clients(stage: Stage) -> list[Side]:
     @cache
     def fleet(start: Callable[[Stage], Servers]) -> tuple[list[int], list[Worker]]:
         servers = start(stage)
-        # One worker after the other, so that the starting ones leave CPU time for the servers.
+        # Start the workers one at a time, to leave enough CPU time for the servers.
         holders = [stage.workers(partial(loads.Holders, servers.connect, clients))[0] for _ in range(workers)]
         return servers.pids(), holders
 
@@ -161,7 +168,8 @@ def _failover(_: Stage) -> list[Side]:
 
 def _script(source: str) -> Side:
     command = [sys.executable, "-c", source]
-    # No timeout here: with one, `subprocess` polls for the end in steps of up to 50 ms. The clients have their own.
+    # Pass no timeout, because `subprocess` would then poll for the exit in steps of up to 50 ms. The clients have their
+    # own timeouts.
     return partial(loads.time_calls, lambda _: subprocess.run(command, check=True))
 
 

@@ -32,7 +32,7 @@ COLOURS: Final = ("#0072b2", "#e69f00", "#009e73")
 
 
 class Sample(NamedTuple):
-    """What one member uses at one moment."""
+    """The resource usage of one member at one point in time."""
 
     memory_mb: float
     descriptors: float
@@ -41,7 +41,7 @@ class Sample(NamedTuple):
 
 TITLES: Final = ("Resident memory (MB)", "Open descriptors", "Disk (MB)")
 TOLERANCES: Final = Sample(memory_mb=10, descriptors=5, disk_mb=40)
-"""The growth that is not a leak. Peaks vary, because samples catch snapshots and connections only by chance."""
+"""The growth that is not counted as a leak. Peaks vary, because samples catch snapshots and connections only by chance."""
 
 Series = dict[str, list[Sample]]
 
@@ -96,7 +96,7 @@ def _operations(
 
 
 def _repeat(per_second: float, operation: Callable[[int], object], stop: Event) -> tuple[int, int]:
-    """Call the operation at this rate until `stop` is set. Return the number of calls, and of those that failed."""
+    """Call `operation` at the given rate until `stop` is set. Return the number of calls and the number of failures."""
     failed, began = 0, monotonic()
     for number in count():
         if stop.wait(began + number / per_second - monotonic()):
@@ -115,7 +115,7 @@ def _run(minutes: float) -> Series:
         def connect() -> coordlib.Cluster:
             return coordlib.connect(**servers.address)
 
-        # A member that restarts could hide a leak. It has another pid then, so that sampling fails.
+        # A restart could hide a leak. The pids are read only once, so that sampling fails if a member restarts.
         pids = {name: holder_of(directory) for name, directory in servers.directories.items()}
         series: Series = {name: [] for name in pids}
         operations, stop = list(_operations(stage.enter_context(connect()), connect)), Event()

@@ -1,4 +1,4 @@
-"""The processes of one measurement: servers on loopback, and workers that hold the clients. Linux only."""
+"""The processes of one measurement: servers on the loopback interface, and workers that run the clients. Linux only."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ def cpu_seconds(pid: int) -> float:
 
 
 def _serve(pipe: Connection, log: Path, make: Callable[[], object]) -> None:
-    """Make the worker's object, and call functions with it. An error or the end of the parent ends the process."""
+    """
+    Create the worker's object with `make`, and call each function received from `pipe` with that object.
+
+    The process exits when a function raises or the parent exits.
+    """
     os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), 2)
     runner = asyncio.Runner()
 
@@ -48,7 +52,7 @@ def _serve(pipe: Connection, log: Path, make: Callable[[], object]) -> None:
 
 
 class Worker:
-    """A process with one object, which `make` returns. `answer()` waits until the object is there."""
+    """A process that owns the object returned by `make`. The first call to `answer()` waits until that object exists."""
 
     def __init__(self, make: Callable[[], object], log: Path) -> None:
         context = multiprocessing.get_context("spawn")
@@ -60,7 +64,7 @@ class Worker:
             self._process.start()
 
     def answer(self) -> Any:
-        """Return the next result. Raises RuntimeError, with the end of the workers' log, if none comes."""
+        """Return the worker's next result, or raise RuntimeError with the tail of the workers' log if none arrives."""
         try:
             if self._pipe.poll(ANSWER_SECONDS_MAX):
                 return self._pipe.recv()
@@ -70,7 +74,7 @@ class Worker:
         raise RuntimeError(f"a worker {problem}:\n{self._log.read_text(errors='replace')[-3000:]}")
 
     def call(self, function: Callable[..., object], *arguments: object) -> Any:
-        """Return `function(the object, *arguments)`. A coroutine runs in the worker's event loop."""
+        """Call `function` in the worker with its object and `arguments`, and return the result, awaiting it if necessary."""
         self._pipe.send((function, *arguments))
         return self.answer()
 
@@ -81,7 +85,7 @@ class Worker:
 
 
 class Stage(ExitStack):
-    """A temporary directory and processes. The end of the `with` block kills them, and removes the files."""
+    """The temporary directory and the processes of a measurement. Both are cleaned up when the `with` block exits."""
 
     def __init__(self, *, is_quick: bool = False) -> None:
         super().__init__()
@@ -89,7 +93,7 @@ class Stage(ExitStack):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordlib-bench-")))
 
     def workers(self, *makers: Callable[[], object]) -> list[Worker]:
-        """Start a worker for each function, all at the same time, and wait for them."""
+        """Start a worker for each function in `makers`, concurrently, and wait until all of them are ready."""
         workers = []
         for make in makers:
             workers.append(Worker(make, self.directory / "workers.log"))
@@ -111,11 +115,11 @@ def _leader(cluster: coordlib.Cluster) -> str:
 
 class CoordlibServers:
     """
-    Three applications that each start a member.
+    A coordlib cluster of three applications, each of which starts a member.
 
     Attributes:
-        address: The arguments of `coordlib.connect`.
-        connect, connect_async: Make a client, in a worker.
+        address: The keyword arguments for `coordlib.connect`.
+        connect, connect_async: Functions that create a client inside a worker.
         directories: The `data_dir` of each member.
     """
 
@@ -135,14 +139,15 @@ class CoordlibServers:
             "cluster": "bench",
             "secret": secret,
         }
-        self.connect = self.connect_to_follower = partial(Coordlib, self.address)  # it finds the leader
+        # The client finds the leader.
+        self.connect = self.connect_to_follower = partial(Coordlib, self.address)
         self.connect_async = partial(AsyncCoordlib.open, self.address)
 
     def pids(self) -> list[int]:
         return [pid for directory in self.directories.values() for pid in member_pids(directory)]
 
     def kill_leader(self) -> float:
-        """Kill the leading member, and then its application, which would start a new one. Return the time of the kill."""
+        """Kill the leader, and then its application so that it is not restarted. Return the monotonic time of the kill."""
         name = self.applications["n1"].call(_leader)
         (pid,) = member_pids(self.directories[name])
         killed = monotonic()
@@ -152,7 +157,7 @@ class CoordlibServers:
 
 
 class EtcdServers:
-    """Three servers with default settings. Clients connect to the leader, which is the fastest for etcd."""
+    """Three etcd servers with default settings. Clients connect to the leader, which gives etcd its best results."""
 
     def __init__(self, stage: Stage) -> None:
         self._cluster = stage.enter_context(EtcdCluster(directory=str(stage.directory)))

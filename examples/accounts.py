@@ -1,9 +1,10 @@
-"""Accounts whose balances follow from events, and a table of balances in SQLite that is right in spite of kill -9.
+"""
+Event-sourced accounts, with a SQLite table of balances that stays correct despite kill -9.
 
-Each worker makes deposits and withdrawals, and is ready to keep the table up to date. One of them does it until it is killed,
-in the middle of its work. Then another one goes on.
+Every worker makes deposits and withdrawals. One worker at a time also keeps the table up to date, and when it is killed
+in the middle of that work, another worker takes over.
 
-Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to those of your cluster.
+Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to point to your cluster.
 """
 
 import multiprocessing
@@ -26,7 +27,7 @@ KILLED = 5
 class Account(coordlib.Aggregate):
     balance: int = 0
 
-    @coordlib.event  # the arguments are the event, the body applies it
+    @coordlib.event  # the arguments form the event, and the body applies it
     def deposited(self, amount: int) -> None:
         self.balance += amount
 
@@ -35,7 +36,7 @@ class Account(coordlib.Aggregate):
         self.balance -= amount
 
     def withdraw(self, amount: int) -> None:
-        """An event is a fact, so check everything before."""
+        """Withdraw `amount`, checking the balance first because a recorded event cannot be rejected."""
         if amount > self.balance:
             raise ValueError(f"{self.id} has only {self.balance}")
         self.withdrawn(amount)
@@ -46,7 +47,11 @@ def change(cursor: sqlite3.Cursor, event: Any, amount: int) -> None:
 
 
 def table(cluster: coordlib.Cluster, connect: Callable[[], sqlite3.Connection]) -> coordlib.types.Projection:
-    """Each event changes the table exactly once: its position is in the same transaction of the database."""
+    """
+    Return the projection that maintains the table of balances.
+
+    Each event changes the table exactly once, because its position is saved in the same database transaction.
+    """
     return cluster.projection(
         "balances",
         {
@@ -59,7 +64,7 @@ def table(cluster: coordlib.Cluster, connect: Callable[[], sqlite3.Connection]) 
 
 def serve(accounts: coordlib.types.Aggregates[Account], name: str, amount: int) -> None:
     if random.random() < 0.5:
-        accounts.update(name, lambda account: account.deposited(amount))  # again after a conflict
+        accounts.update(name, lambda account: account.deposited(amount))  # retried after a conflict
         return
     try:
         with accounts.edit(name) as account:

@@ -1,6 +1,7 @@
-"""An asyncio service: many tasks share one cluster handle, and a lock lets one of them run at a time.
+"""
+An asyncio service in which many tasks share one cluster object, and a lock lets only one of them run at a time.
 
-Without settings it starts its own cluster. With COORDLIB_* variables it is a member of yours.
+By default it starts its own local cluster. Set the COORDLIB_* variables to make it a member of your cluster.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ async def main() -> None:
         print(f"20 orders of 2 apples: {min(left)} of 100 left")
 
         try:
-            # A second request for the same lock waits, and ends after its timeout.
+            # A second request for the same lock waits until it times out.
             async with cluster.lock("stock-apples"), cluster.lock("stock-apples", timeout=0.05):
                 print("never reached")
         except coordlib.LockTimeout as error:

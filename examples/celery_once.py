@@ -17,9 +17,12 @@ from celery import Celery
 import coordlib
 
 QUEUE_SECONDS = 3600
-"""How long a task may wait for a worker. If its message is lost, the next request is accepted after this time."""
+"""
+The time in seconds that a task may wait for a worker. If its message is lost, new requests are accepted after this
+time.
+"""
 RUN_SECONDS = 600
-"""How long a task may run. If its worker is killed, the next request is accepted after this time."""
+"""The time in seconds that a task may run. If its worker is killed, new requests are accepted after this time."""
 
 app = Celery("celery_once")
 cluster = coordlib.Cluster.from_env()

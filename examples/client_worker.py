@@ -1,6 +1,7 @@
-"""Workers that are forked in advance, as by gunicorn or Celery, on a host without a member. Each is a client.
+"""
+Pre-forked workers, like those of gunicorn or Celery, on a host without a member. Each worker is a separate client.
 
-Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to those of your cluster.
+Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to point to your cluster.
 """
 
 import os

@@ -1,14 +1,15 @@
-"""A feature-flag service that keeps answering in a cut-off data centre.
+"""
+A feature-flag service that keeps answering when its data centre is cut off.
 
     python examples/feature_flags.py
 
-Three data centres run the service, each with a member of the cluster. The network is simulated, and cuts off the third
-one for a minute. Meanwhile an administrator changes a flag.
+Three data centres run the service, each with a member of the cluster. The simulated network cuts off the third data
+centre for a minute, during which an administrator changes a flag.
 
-* Flags are a *sequential* map. A question costs about a microsecond, because it reads the memory of its own process.
-  In the cut-off data centre the answers are old, and the service knows how old. But it always answers.
-* A change of a flag needs a majority, so nobody can change flags in the cut-off data centre.
-* The service counts the questions in an *eventual* map. It also counts while it is cut off, and no count is lost.
+* The flags are a *sequential* map, so a lookup reads the process's own memory and takes about a microsecond. The
+  isolated data centre keeps answering. Its answers are stale, but it can report how old they are.
+* Changing a flag requires a majority, so flags cannot be changed in the isolated data centre.
+* The service counts lookups in an *eventual* map. It keeps counting while it is cut off, and no counts are lost.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from coordlib.testing import Simulation
 
 @dataclass(frozen=True)
 class Flag:
-    percent: int = 0  # of the customers have the feature
+    percent: int = 0  # the share of customers that have the feature
 
 
 class FeatureFlags:
-    """What the handlers of requests use. One object serves all threads."""
+    """The interface to the flags for request handlers. All threads can share one instance."""
 
     def __init__(self, cluster: coordlib.Cluster) -> None:
         self._flags: coordlib.types.SequentialMap[str, Flag] = cluster.map(
@@ -40,7 +41,7 @@ class FeatureFlags:
         return customer % 100 < self._flags.get(name, Flag()).percent
 
     def set(self, name: str, percent: int) -> None:
-        """Raises NoQuorum in a cut-off data centre."""
+        """Enable a flag for `percent` of the customers. Raises NoQuorum if this data centre is cut off."""
         self._flags[name] = Flag(percent)
 
     def status(self, name: str) -> str:
@@ -49,7 +50,7 @@ class FeatureFlags:
 
 
 def serve(cluster: coordlib.Cluster, seen: dict[str, str]) -> None:
-    """Stands for a web service: a customer asks every second."""
+    """Simulate a web service that looks up a flag for one customer every second."""
     name, flags = cluster.stats()["node"], FeatureFlags(cluster)
     for customer in range(1000):
         flags.is_on("new-checkout", customer)
@@ -77,7 +78,7 @@ def main() -> None:
         network.start("admin", administrate)
         run(20, "All data centres are connected.")
         network.isolate("n3")
-        run(60, "n3 has been cut off for a minute. Meanwhile the flag was changed.")
+        run(60, "n3 has been cut off for a minute, during which the flag was changed.")
         network.heal()
         run(10, "n3 is back.")
 

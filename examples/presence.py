@@ -1,10 +1,11 @@
-"""Who is online? Two chat servers go on while they cannot reach each other, and agree afterwards.
+"""
+Two chat servers track who is online. They keep working while they cannot reach each other, and converge afterwards.
 
     python examples/presence.py
 
-Presence is an *eventual* map: each server reads and writes its own copy, and needs nobody for that. The rooms are sets.
-If two servers change the same room at the same time, everybody who came is in it. The network is simulated: it is cut
-for half a minute.
+Presence is an *eventual* map, so each server reads and writes its own copy without contacting the other. Rooms are
+sets: if both servers change a room at the same time, it ends up with every user who joined on either side. The network
+is simulated, and is cut for half a minute.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ class Chat:
         )
 
     def hear_from(self, user: str) -> None:
-        """Call this for every sign of life. After 15 seconds without one, the user is offline everywhere."""
+        """Mark `user` as online. Unless this is called again within 15 seconds, the user goes offline on all servers."""
         self.online.put(user, "online", ttl=15)
 
 
 def serve(cluster: coordlib.Cluster, users: Iterable[str], seen: dict[str, str]) -> None:
-    """The chat server of some users, who stay online. Each enters the room after ten seconds more than the one before."""
+    """Run a chat server for `users`, who enter the lobby at ten-second intervals and then stay online."""
     name, chat = cluster.stats()["node"], Chat(cluster)
     arrivals = dict(enumerate(users, start=1))
     for second in range(1000):

@@ -1,4 +1,4 @@
-"""The shortest program that holds a lock and writes under it. Needs only coordlib."""
+"""A minimal program that acquires a lock and writes to a map while holding it. It needs no configuration."""
 
 import coordlib
 

@@ -1,9 +1,11 @@
-"""A scheduler on three processes, with an election, a semaphore and `once_per`.
+"""
+A scheduler that runs in three processes, using an election, a semaphore and `once_per`.
 
-The leader puts jobs into a map. All processes work on them, but at most two at a time. The leader also sends the daily report.
-The first leader is killed halfway: the next one goes on with the jobs, and does not send the report again.
+The leader puts jobs into a map and sends the daily report. All processes work on the jobs, but at most two at a time.
+The first leader is killed halfway through. Its successor creates the remaining jobs, and does not send the report
+again.
 
-Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to those of your cluster.
+Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to point to your cluster.
 """
 
 import multiprocessing
@@ -23,20 +25,20 @@ def say(text: str) -> None:
 
 
 def plan(cluster: coordlib.Cluster, run: str) -> None:
-    """Wait until this process leads, and then make the jobs that are still missing."""
+    """Wait until this process is elected leader, and then create the jobs that are still missing."""
     jobs = cluster.map(f"{run}/jobs")
     with cluster.election(f"{run}/planner") as grant:
         if cluster.once_per(f"{run}/report", seconds=86400):
             say("the daily report is sent")
         for number in range(len(jobs), JOBS):
-            jobs.put(number, "due", guard=grant)  # refused if another process leads by now
+            jobs.put(number, "due", guard=grant)  # refused if another process has become the leader
             if number == JOBS // 2:
                 say("the leader is killed")
                 os.kill(os.getpid(), signal.SIGKILL)
 
 
 def work(cluster: coordlib.Cluster, run: str) -> None:
-    """Do the jobs that are free. Then wait for the others: their process may die."""
+    """Run every job that is not locked, and then wait for the remaining jobs in case their worker dies."""
     jobs = cluster.map(f"{run}/jobs")
     for is_waiting in (False, True):
         for number in range(JOBS):

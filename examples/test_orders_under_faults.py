@@ -1,15 +1,17 @@
-"""Testing a shop's code under faults: its processes pause, die and lose their connections while they sell.
+"""
+Test a shop's code under faults: its processes pause, die and lose their connections while they are selling.
 
     pytest examples/test_orders_under_faults.py
 
-Three workers sell the goods of a warehouse, one at a time, under a lock of the cluster. The warehouse is outside the
-cluster, like a database or a payment service, and a write needs some time to reach it. If a worker pauses in that
-time (a long garbage collection, a swapping machine), it loses its lock. Its write still arrives, and overwrites the
-sales of others. The fencing token prevents this: the warehouse refuses a smaller token than it has seen.
+Three workers sell the goods in a warehouse, one at a time, while holding a lock. The warehouse is outside the cluster,
+like a database or a payment service, and a write takes some time to reach it. If a worker pauses during that time
+(because of a long garbage collection or swapping, for example), it loses its lock. Its write still arrives, and
+overwrites the sales of other workers. A fencing token prevents this, because the warehouse rejects any token lower than
+the highest it has seen.
 
-The careless shop below does not use the token. No unit test finds this bug, but a few simulated minutes do.
-They also found a bug in the first version of the careful shop: it sent its token only with the write. So a
-late write could arrive between the next holder's read and its write.
+The careless shop below does not use the token. A unit test would not find this bug, but a few simulated minutes do. The
+simulation also found a bug in the first version of the careful shop, which sent its token only with the write, so that
+a late write could arrive between the next holder's read and its write.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class StaleToken(Exception):
 
 
 class Warehouse:
-    """Stands for a database: it survives every crash of the shop, and requests take some time."""
+    """A stand-in for a database. It survives every crash of the shop, and its requests take some time."""
 
     def __init__(self) -> None:
         self.left = STOCK
@@ -98,7 +100,7 @@ def test_the_stock_of_the_careful_shop_is_right(coordlib_sim: Simulation) -> Non
 
 
 def test_the_careless_shop_fails() -> None:
-    """At one of the seeds that the careful shop passes. The message has the seed, to repeat the failure."""
+    """The careless shop fails with a seed that the careful shop passes. The error names the seed, for reproduction."""
     with pytest.raises(AssertionError, match="the stock does not match the sales") as found:
         simulate(
             lambda sim: open_shop(sim, careless_shop),

@@ -1,7 +1,9 @@
-"""Transactions in five minutes: an order takes goods and money, and writes to a replicated map, or it does nothing.
+"""
+A short tour of transactions: an order takes goods, takes money and writes to a replicated map, or does none of these.
 
-This example runs in one process. In production, the two services are other applications of the same cluster, each with its own
-journal, and `place` stays the same. The end of this file shows databases.
+This example runs in one process. In production, the two services would be separate applications in the same cluster,
+each with its own journal, and `place` would stay the same. A comment at the end of this file shows how to use
+databases.
 """
 
 from typing import Any
@@ -11,9 +13,10 @@ import coordlib
 
 class Shelf:
     """
-    A service that keeps its pieces in memory.
+    A service that keeps its stock in memory.
 
-    A service with a database enlists that, and needs none of the four methods below. See docs/guide/databases.md.
+    A service with a database enlists the database instead, and does not need `prepare`, `restore`, `commit` or `abort`.
+    See docs/guide/databases.md.
     """
 
     def __init__(self, cluster: coordlib.Cluster, pieces: int) -> None:
@@ -22,13 +25,13 @@ class Shelf:
         self.reserved = 0
 
     def take(self, count: int) -> int:
-        """The operation for callers. In a transaction it only notes the request."""
+        """Request `count` pieces, and return the number available. They are not taken until the transaction commits."""
         with self.cluster.transaction() as tx:  # joins the caller's transaction
             tx.notes["wanted"] = tx.notes.get("wanted", 0) + count
         return self.pieces - self.reserved
 
     def prepare(self, tx: Any) -> bytes | None:
-        """Reserve the pieces, or raise to refuse. The returned bytes are on disk before the service votes yes."""
+        """Reserve the pieces, or raise to vote no. The returned bytes are written to the journal before the yes vote."""
         wanted: int = tx.notes.get("wanted", 0)
         if self.pieces - self.reserved < wanted:
             raise ValueError(f"only {self.pieces - self.reserved} left")
@@ -36,7 +39,7 @@ class Shelf:
         return str(wanted).encode()
 
     def restore(self, redo: bytes) -> None:
-        """Called after a restart, for each prepared transaction without a known outcome."""
+        """Restore a reservation after a restart. This is called for each prepared transaction whose outcome is unknown."""
         self.reserved += int(redo)
 
     def commit(self, redo: bytes) -> None:
@@ -57,7 +60,7 @@ def main() -> None:
         inventory, billing = cluster.service("inventory"), cluster.service("billing")
         orders = cluster.map("orders")
 
-        # Runs again after a conflict with another transaction, at most three times.
+        # The function is retried after a conflict with another transaction, at most three times.
         @cluster.transactional(timeout=5)
         def place(order: str, pieces: int, price: int) -> None:
             inventory.take(pieces)
@@ -82,7 +85,7 @@ def main() -> None:
             print(f"o-2 was refused ({error.reason})")
         show("after o-2")
 
-        # An error in the block ends the transaction before anything is prepared.
+        # An exception in the block aborts the transaction before anything is prepared.
         try:
             with cluster.transaction():
                 place("o-3", pieces=1, price=1)  # joins the outer transaction

@@ -1,9 +1,10 @@
-"""A pool of worker processes that mint ids. Each process attaches to the cluster and gets its own worker number.
+"""
+A pool of worker processes that mint ids. Each process connects to the cluster and gets its own worker number.
 
-No id repeats in any process. In each generation, one process is killed after minting; the next
-generation gets other numbers.
+Ids are unique across all processes. In each generation of workers, one process is killed after minting, and the next
+generation gets different worker numbers.
 
-Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to those of your cluster.
+Set COORDLIB_ENDPOINTS, COORDLIB_CLUSTER and COORDLIB_SECRET to point to your cluster.
 """
 
 import multiprocessing

@@ -1,11 +1,13 @@
 """
-An order in examples/shop, and the same HTTP call and statements in other ways.
+Compare an order in examples/shop with other ways to make the same HTTP call and run the same statements.
 
-The two modules here add these ways to the shop's services, so all of them run in the same processes:
+The two modules in this package add the alternatives to the shop's services, so that all of them run in the same
+processes:
 
-    orders     as the shop does it
-    by-hand    both services prepare. Then the caller commits, and tells the callee by a second request. There is no log
-    plain      each service commits by itself
+    orders     the shop's own implementation
+    by-hand    both services prepare, and then the caller commits and notifies the callee in a second request, without a
+    log
+    plain      each service commits independently
 """
 
 from __future__ import annotations

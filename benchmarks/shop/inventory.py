@@ -1,4 +1,4 @@
-"""The shop's inventory service, with the views to compare."""
+"""The shop's inventory service, with additional views for the benchmark."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.http import JsonResponse
 from django.urls import path
 
 application = get_wsgi_application()
-views = import_module("shop.inventory.views")  # by the name that Django knows
+views = import_module("shop.inventory.views")  # under the module name that Django uses
 
 
 def prepare(request: Any) -> Any:

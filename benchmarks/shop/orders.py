@@ -1,4 +1,4 @@
-"""The shop's orders service, with the routes to compare."""
+"""The shop's orders service, with additional routes for the benchmark."""
 
 from __future__ import annotations
 

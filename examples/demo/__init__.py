@@ -1,6 +1,6 @@
 """
-The demo: `make demo`, or `python -m examples.demo`.
+A demo of a shop that survives crashes. Run it with `make demo` or `python -m examples.demo`.
 
-The application is `orders.py` and `ledger.py`: read them first.
-`story.py` runs it and kills it, and `books.py` checks the result.
+Start by reading `orders.py` and `ledger.py`, which are the application. `story.py` runs the application and kills its
+processes, and `books.py` checks the result.
 """

@@ -11,13 +11,13 @@ OPENING: Final = {
     "inventory": {"apples": 1000, "pears": 1000, "plums": 1000},
     "billing": {"ada": 5000, "alan": 5000, "grace": 5000, "bob": 1},
 }
-"""The accounts of each service, and their first balances."""
+"""The accounts of each service, with their opening balances."""
 
 INSERT: Final = "INSERT INTO entries VALUES (%s, %s, %s, %s)"
 
 
 class Entry(NamedTuple):
-    """A withdrawal, and the balance after it."""
+    """A withdrawal from an account, and the balance that remained."""
 
     order: int
     account: str
@@ -26,7 +26,7 @@ class Entry(NamedTuple):
 
 
 class Receipt(NamedTuple):
-    """What a customer was told. The outcome is "placed", "refused" or "unknown"."""
+    """The result of an order as reported to the customer. `outcome` is "placed", "refused" or "unknown"."""
 
     order: int
     outcome: str
@@ -34,7 +34,12 @@ class Receipt(NamedTuple):
 
 
 class Book(NamedTuple):
-    """A table of entries: in a "file" with its path, in "postgres" with a conninfo, or in "mariadb" with options as JSON."""
+    """
+    The database table in which a service records its entries.
+
+    `kind` is "file", "postgres" or "mariadb". `address` is the path of a SQLite file, a conninfo string, or connection
+    options as JSON, respectively.
+    """
 
     kind: str
     address: str
@@ -58,7 +63,7 @@ class Book(NamedTuple):
             return list(cursor.fetchall()) if cursor.description else []
 
     def create(self, opening: Mapping[str, int]) -> None:
-        """Make the table. Entries with the order 0 open the accounts."""
+        """Create the table, and record each account's opening balance as an entry for order 0."""
         self.run(
             "CREATE TABLE entries (id BIGINT, account VARCHAR(20), amount INT, balance INT, PRIMARY KEY (id, account))"
         )
@@ -66,7 +71,7 @@ class Book(NamedTuple):
             self.run(INSERT, 0, account, 0, balance)
 
     def balance(self, account: str) -> int:
-        """Accounts only shrink, so the lowest balance is the current one."""
+        """Return the current balance of `account`, which is its lowest one because there are no deposits."""
         return int(self.run("SELECT MIN(balance) FROM entries WHERE account = %s", account)[0][0])
 
     def entries(self) -> list[Entry]:
@@ -74,7 +79,7 @@ class Book(NamedTuple):
 
 
 def totals(service: str, entries: Sequence[Entry]) -> dict[str, tuple[int, int, int]]:
-    """For each account of a service: its first balance, the sum of its withdrawals, and its last balance."""
+    """Return the opening balance, the total withdrawn and the final balance of each account of `service`."""
     found = {}
     for account, opening in OPENING[service].items():
         own = [entry for entry in entries if entry.account == account]
@@ -87,9 +92,9 @@ def audit(
     receipts: Sequence[Receipt], orders: Mapping[int, Any], books: Mapping[str, Sequence[Entry]]
 ) -> dict[str, list[str]]:
     """
-    Compare what the customers were told, the map "orders", and the book of each service.
+    Compare the customers' receipts, the "orders" map and the book of each service.
 
-    Returns each claim with its violations.
+    Return a dict that maps each guarantee to a list of its violations.
     """
     partial: list[str] = []
     unbalanced: list[str] = []
@@ -113,5 +118,7 @@ def audit(
         "Transactions: each order is in both books and in the map, or nowhere.": partial,
         "Durability: each order that was confirmed exists, and none that was refused.": untrue,
         "Locks: each account adds up, so no update was lost.": unbalanced,
-        "Ids: no two orders have the same.": [f"{order} came {n} times" for order, n in ids.items() if n > 1],
+        "Ids: no two orders have the same id.": [
+            f"{order} came {n} times" for order, n in ids.items() if n > 1
+        ],
     }

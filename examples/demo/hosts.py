@@ -1,7 +1,7 @@
 """
-The processes of a host's member, seen from outside.
+Find and kill the processes of a host's member.
 
-`directory` is the member's `data_dir`. With the log in etcd it is the TMPDIR of its applications.
+In all functions, `directory` is the member's `data_dir`, or the TMPDIR of its applications if the log is in etcd.
 """
 
 from __future__ import annotations
@@ -23,12 +23,16 @@ END_SECONDS: Final = 10.0
 
 
 def locked_directories(directory: Path) -> list[Path]:
-    """The directories with a lock: this one, those of its shards, or the runtime directory in it."""
+    """Return `directory` and its direct subdirectories (for shards or runtime files), if they contain a lock file."""
     return sorted(lock.parent for pattern in ("", "*/") for lock in directory.glob(pattern + LOCK_NAME))
 
 
 def holder_of(directory: Path) -> int:
-    """The process of the member that has locked a directory, or 0. While a member starts, it is that of the last one."""
+    """
+    Return the pid of the member process that has locked `directory`, or 0 if it is not locked.
+
+    While a member is starting, this may still be the pid of its predecessor.
+    """
     with suppress(FileNotFoundError), open(directory / LOCK_NAME, "rb") as lock:
         if not system.try_lock(lock.fileno(), is_shared=True) and (words := lock.read().split()):
             return int(words[1])
@@ -36,16 +40,20 @@ def holder_of(directory: Path) -> int:
 
 
 def member_pids(directory: Path) -> list[int]:
-    """The running processes of a member: one for each shard."""
+    """Return the pids of a member's running processes, one for each shard."""
     return [pid for pid in map(holder_of, locked_directories(directory)) if pid]
 
 
 def kill_member(directory: Path) -> None:
-    """Send SIGKILL to these processes, and return when they are dead. Kill their application first: it would start new ones."""
+    """
+    Send SIGKILL to all processes of a member, and wait until they have exited.
+
+    Stop or kill the member's application first, because it would otherwise restart them.
+    """
     deadline = time.monotonic() + END_SECONDS
     while pids := member_pids(directory):
         if time.monotonic() > deadline:
-            raise StartError(f"the processes {pids} of {directory} do not end")
+            raise StartError(f"the processes {pids} of {directory} did not exit")
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

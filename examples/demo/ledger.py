@@ -1,7 +1,9 @@
 """
-A service that keeps a book of accounts. It runs twice: "inventory" counts goods, and "billing" counts money.
+A service that keeps a book of accounts. The demo runs two instances: "inventory" counts goods, and "billing" counts
+money.
 
-Its arguments are its name, and the kind and the address of its book. It runs until its input ends.
+The command-line arguments are the service's name, and the kind and address of its book. It runs until its standard
+input is closed.
 """
 
 import json
@@ -15,9 +17,10 @@ from examples.demo.books import INSERT, Book, Entry
 
 class Ledger:
     """
-    `withdraw` reads a balance and writes a new one. Only the caller's lock keeps two of them apart.
+    A service that keeps its book in PostgreSQL or MariaDB, where coordlib prepares and commits each change.
 
-    This class keeps its book in PostgreSQL or MariaDB, which prepare and commit as coordlib tells them.
+    `withdraw` reads a balance and then writes a new one. It relies on the caller's lock to prevent concurrent
+    withdrawals from the same account.
     """
 
     def __init__(self, cluster: coordlib.Cluster, book: Book, database: Any = None) -> None:
@@ -33,7 +36,7 @@ class Ledger:
             self._record(tx, Entry(order, account, amount, balance - amount))
 
     def prepared_count(self) -> int:
-        """The number of orders for which this service has voted yes, and whose outcome it does not know."""
+        """Return the number of orders that this service has prepared, but not yet committed or rolled back."""
         is_postgres = self._book.kind == "postgres"
         return len(self._book.run("SELECT gid FROM pg_prepared_xacts" if is_postgres else "XA RECOVER"))
 
@@ -43,7 +46,11 @@ class Ledger:
 
 
 class FileLedger(Ledger):
-    """The same without a database server. coordlib keeps each prepared entry in a journal, and calls the last four methods."""
+    """
+    A ledger that needs no database server.
+
+    coordlib keeps each prepared entry in a journal, and calls `prepare`, `restore`, `commit` and `abort`.
+    """
 
     def __init__(self, cluster: coordlib.Cluster, book: Book) -> None:
         super().__init__(cluster, book)
@@ -64,7 +71,7 @@ class FileLedger(Ledger):
         self._prepared.add(redo)
 
     def commit(self, redo: bytes) -> None:
-        # After a crash, the same entry may come again.
+        # After a crash, the same entry may be committed again.
         self._book.run("INSERT OR IGNORE INTO entries VALUES (%s, %s, %s, %s)", *json.loads(redo))
         self._prepared.discard(redo)
 

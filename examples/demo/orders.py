@@ -1,8 +1,8 @@
 """
-The shop of one host. It starts the host's member of the cluster, and places orders.
+The shop that runs on each host. It starts the host's member of the cluster, and places orders.
 
-Each line of its input is an order: `CUSTOMER ITEM COUNT`. It prints the id of the order, and then the outcome.
-With a fourth word, `pause`, the order stops before its decision until the next line comes.
+Each input line is an order of the form `CUSTOMER ITEM COUNT`. The shop prints the order's id, followed by its outcome.
+If the line ends with the word `pause`, the order stops just before its decision until another line arrives.
 """
 
 import sys
@@ -15,7 +15,7 @@ TIMEOUT_SECONDS = 60  # long, to show that recovery does not wait for it
 
 
 def place(cluster: coordlib.Cluster, order: int, customer: str, item: str, count: int) -> None:
-    """Take the goods and the money, and record the order. Or do nothing, whichever process dies."""
+    """Take the goods and the money and record the order, atomically, even if a process dies halfway."""
     price = count * PRICES[item]
     with (
         cluster.lock(f"customer {customer}", timeout=TIMEOUT_SECONDS),
@@ -28,7 +28,7 @@ def place(cluster: coordlib.Cluster, order: int, customer: str, item: str, count
 
 
 class Pause:
-    """Only for the demo: a branch that delays its vote, so that a process can be killed in the middle of a commit."""
+    """A branch that delays its vote, so that the demo can kill a process in the middle of a commit."""
 
     name = "pause"
     bqual = b"pause"

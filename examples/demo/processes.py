@@ -1,4 +1,4 @@
-"""The processes of the demo: three hosts, two services, and on request the servers of a database or of etcd."""
+"""The processes of the demo: three hosts, two services, and optionally database or etcd servers."""
 
 import json
 import os
@@ -22,17 +22,21 @@ from examples.demo.hosts import kill_member
 HOSTS: Final = ("host-1", "host-2", "host-3")
 SERVICES: Final = tuple(OPENING)
 WAIT_SECONDS: Final = 70.0
-"""For any step. A step takes seconds, unless the machine is overloaded."""
+"""The timeout for each step of the demo. A step normally takes a few seconds, unless the machine is overloaded."""
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 class DemoFailed(Exception):
-    """A process has ended by itself, or a step did not happen in time."""
+    """A process exited unexpectedly, or a step of the demo timed out."""
 
 
 class Program:
-    """A module of the demo in its own process. It ends with its input, and so even if the demo is killed."""
+    """
+    A module of the demo that runs in its own process.
+
+    The process exits when its standard input is closed, so it does not outlive the demo even if the demo is killed.
+    """
 
     def __init__(self, name: str, arguments: list[str], directory: Path, variables: dict[str, str]) -> None:
         self.name = name
@@ -53,11 +57,11 @@ class Program:
 
     def send(self, line: str) -> None:
         assert self.process.stdin is not None
-        with suppress(BrokenPipeError):  # `receive` says that it has ended
+        with suppress(BrokenPipeError):  # `receive` reports that the process has exited
             self.process.stdin.write(f"{line}\n".encode())
 
     def receive(self) -> str:
-        """Return its next line. Raises DemoFailed, with the end of its log, if none comes."""
+        """Return the next line of output, or raise DemoFailed with the tail of the program's log if none arrives."""
         output = self.process.stdout
         assert output is not None
         is_readable = select.select([output], [], [], WAIT_SECONDS)[0]
@@ -69,12 +73,12 @@ class Program:
 
 class Deployment(ExitStack):
     """
-    All processes and files. The end of the `with` block removes them.
+    All processes and files of the demo. They are removed when the `with` block exits.
 
     Attributes:
-        running: The program of each host and service that runs.
+        running: The program of each running host and service, by name.
         servers: The database server of each service, if it has one.
-        client: The demo's own handle. `open` makes it.
+        client: The demo's own cluster object, which is created by `open`.
     """
 
     client: coordlib.Cluster
@@ -89,7 +93,7 @@ class Deployment(ExitStack):
 
     def open(self, database: str, *, has_etcd: bool, shards: int) -> None:
         """
-        Start everything, and wait until it is ready.
+        Start all servers, hosts and services, and wait until they are ready.
 
         Raises:
             ServerMissing: The database or etcd is not installed.
@@ -146,10 +150,10 @@ class Deployment(ExitStack):
         """Send SIGKILL to all processes of these hosts and services, and wait until they are dead."""
         for name in names:
             with self.running.pop(name).process as process:
-                # Neither the shop nor its member may see the end of the other, and react.
+                # Suspend the shop first, so that neither it nor its member can react to the other's death.
                 process.send_signal(signal.SIGSTOP)
                 try:
                     kill_member(self.directory / name)
                 finally:
                     process.kill()
-            kill_member(self.directory / name)  # one that was just starting
+            kill_member(self.directory / name)  # in case a member was just starting

@@ -1,4 +1,4 @@
-"""What the demo does and says: orders, a kill -9, and the audit of the books."""
+"""The script of the demo, which places orders, kills processes, audits the books, and narrates each step."""
 
 import os
 import random
@@ -16,15 +16,15 @@ from examples.demo.processes import HOSTS, SERVICES, WAIT_SECONDS, DemoFailed, D
 
 COLUMNS: Final = 100
 READING_SECONDS: Final = 0.35
-"""On a terminal, the pause before each message."""
+"""The pause before each message when the output is a terminal."""
 
 RUSH_SECONDS: Final = 1.0
 VIOLATIONS_SHOWN_MAX: Final = 5
-BOLD, RED, GREEN = "1", "1;31", "32"  # the codes of ANSI terminals
+BOLD, RED, GREEN = "1", "1;31", "32"  # ANSI style codes
 
 
 def say(text: str, style: str = "", *, indent: str = "   ") -> None:
-    """Print a message, in lines of at most `COLUMNS` characters."""
+    """Print a message, wrapped at `COLUMNS` characters."""
     lines = "\n".join(
         textwrap.fill(line, COLUMNS, initial_indent=indent, subsequent_indent="   ")
         for line in text.split("\n")
@@ -36,17 +36,17 @@ def say(text: str, style: str = "", *, indent: str = "   ") -> None:
 
 
 def until(condition: Callable[[], object], what: str) -> object:
-    """Wait until `condition` returns a true value, and return that."""
+    """Wait until `condition` returns a true value, and return that value."""
     deadline = time.monotonic() + WAIT_SECONDS
     while not (value := condition()):
         if time.monotonic() > deadline:
-            raise DemoFailed(f"waited {WAIT_SECONDS:g} s in vain until {what}")
+            raise DemoFailed(f"timed out after {WAIT_SECONDS:g} s while waiting until {what}")
         time.sleep(0.05)
     return value
 
 
 class Story:
-    """Plays the customers, and remembers what each was told."""
+    """The demo's sequence of events. It acts as the customers, and keeps the receipt of every order for the audit."""
 
     def __init__(self, deployment: Deployment) -> None:
         self._deployment = deployment
@@ -54,7 +54,7 @@ class Story:
         self._chapter_count = 0
 
     def tell(self, scenes: Sequence[str], database: str, *, has_etcd: bool, shards: int) -> bool:
-        """Run the story with these `SCENES` in its middle. Return whether the books balance."""
+        """Run the demo with the given `scenes`, which are keys of `SCENES`. Return True if the books balance."""
         self._chapter("Three hosts, here on one machine, run a shop. Each starts a member of the cluster.")
         self._deployment.open(database, has_etcd=has_etcd, shards=shards)
         log = "Three etcd servers keep the log." if has_etcd else "There is no other server."
@@ -85,10 +85,10 @@ class Story:
         until(lambda: self._leader() != victim, "another member leads")
         say(f"After {time.monotonic() - killed_at:.1f} s, {self._leader()} is the leader.")
         receipt = self._finish(survivor, waiting)
-        say("The dead shop loses its locks (on another machine: after 10 s). Grace's order goes on.")
+        say("The dead shop loses its locks (after 10 s if its host is down). Grace's order continues.")
         self._report(receipt)
         self._await_prepared(0)
-        say("Both services have rolled back Alan's order by themselves.", GREEN)
+        say("Both services have rolled back Alan's order automatically.", GREEN)
         self._deployment.start(victim)
         say(f"{victim} has restarted, and is back in the cluster.")
 
@@ -100,7 +100,7 @@ class Story:
         if server is not None:
             say(f"kill -9 {server.pid}: its database dies, too.", RED)
             server.restart()
-        self._deployment.running[host].send("go on")
+        self._deployment.running[host].send("continue")
         self._deployment.start("billing")
         say("billing has restarted. It finds the prepared order on its disk, and learns the outcome.")
         self._report(self._finish(host, order))
@@ -146,7 +146,7 @@ class Story:
         return int(shop.receive())
 
     def _begin(self, host: str, wish: str) -> int:
-        """Begin an order, show it, and return its id."""
+        """Submit an order to `host`, print it, and return its id."""
         order = self._send(host, wish)
         customer, item, count, *_ = wish.split()
         say(
@@ -175,7 +175,7 @@ class Story:
             say("  Its outcome is unknown. The audit will find it in both books or in none.")
 
     def _rush(self) -> None:
-        """Let all hosts place orders at the same time: for `RUSH_SECONDS`, and until each has had a success."""
+        """Have all hosts place orders concurrently, for at least `RUSH_SECONDS` and until each has placed one."""
         begun = time.monotonic()
         placed: list[str] = []
         while set(placed) != set(HOSTS) or time.monotonic() < begun + RUSH_SECONDS:
@@ -192,7 +192,7 @@ class Story:
         say(f"\n{self._chapter_count}. {title}", BOLD, indent="")
 
     def _leader(self) -> str:
-        """The leader, as the demo's client knows it after a request that only a leader can answer."""
+        """Return the name of the current leader, after refreshing it with a request that only a leader can answer."""
         client = self._deployment.client
         return str(until(lambda: client.members.list() and client.stats()["leader"], "a leader is known"))
 

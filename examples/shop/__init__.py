@@ -1,1 +1,1 @@
-"""A shop of two web services with one transaction. `make shop` starts it, and docs/guide/web-services.md explains it."""
+"""A shop whose two web services share a transaction. Start it with `make shop`, and see docs/guide/web-services.md."""

@@ -23,7 +23,7 @@ def main() -> None:
                 response = httpx.post(f"{url}/orders", json=order, timeout=30, trust_env=False)
                 print(f"{quantity} apples: {response.status_code} {response.text}")
             print(f"Look at the orders: psql '{server.dsn('orders')}' -c 'TABLE orders'")
-            print(f"Place more of them: {url}/docs. Ctrl-C ends the shop.", flush=True)
+            print(f"Place more of them: {url}/docs. Press Ctrl-C to stop the shop.", flush=True)
             signal.pause()
 
 

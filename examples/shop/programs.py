@@ -31,13 +31,13 @@ STOP_SECONDS: Final = 40.0
 
 class Program:
     """
-    A server with its workers, or the shipping worker.
+    One of the shop's programs: a web server with its workers, or the shipping worker.
 
     Args:
-        command: For `python -m`.
-        port: For a server; else 0.
-        variables: They are added to the environment.
-        log: For its output. By default that of this process.
+        command: The arguments for `python -m`.
+        port: The port that the server listens on, or 0 if the program is not a server.
+        variables: Additional environment variables.
+        log: The file for the program's output. By default, it shares the output of this process.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Program:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> subprocess.Popen[bytes]:
-        """Start it in a process group of its own. It gets SIGTERM if this thread dies."""
+        """Start the program in its own process group. It receives SIGTERM if the calling thread exits."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
         paths = os.pathsep.join(filter(None, [str(ROOT), str(ROOT.parent), inherited.get("PYTHONPATH")]))
         with ExitStack() as stack:
@@ -67,7 +67,7 @@ class Program:
         return self.process
 
     def wait_until_ready(self) -> None:
-        """Wait until a server answers. Raises RuntimeError if it has ended, or takes too long."""
+        """Wait until the server answers HTTP requests. Raises RuntimeError if it exits or takes too long to start."""
         assert self.process is not None
         deadline = time.monotonic() + START_SECONDS
         while self.port:
@@ -79,7 +79,7 @@ class Program:
             time.sleep(0.1)
 
     def kill(self) -> None:
-        """Kill all of its processes."""
+        """Kill all of the program's processes."""
         if self.process is not None:
             with suppress(ProcessLookupError):
                 os.killpg(self.process.pid, signal.SIGKILL)
@@ -87,7 +87,7 @@ class Program:
             self.process = None
 
     def stop(self) -> None:
-        """Let it end regularly, or else kill it."""
+        """Ask the program to shut down, and kill it if it has not exited within `STOP_SECONDS`."""
         if self.process is not None:
             self.process.terminate()
             with suppress(subprocess.TimeoutExpired):
@@ -124,7 +124,7 @@ def create_databases(server: PostgreSQLServer, stock: Mapping[str, int]) -> None
 def running(
     server: PostgreSQLServer, directory: Path, commands: Mapping[str, str] = COMMANDS, log: Path | None = None
 ) -> Iterator[dict[str, Program]]:
-    """Run the three programs, as if on three hosts: each starts a member of the cluster, with files in `directory`."""
+    """Run the three programs as if on three hosts. Each starts a member that keeps its files under `directory`."""
     ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
     common = {
         **database_variables(server),

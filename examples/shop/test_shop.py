@@ -23,12 +23,12 @@ def shop() -> Iterator[TestClient]:
         with make_server("127.0.0.1", 0, get_wsgi_application()) as inventory:
             threading.Thread(target=inventory.serve_forever, daemon=True).start()
             os.environ["INVENTORY_URL"] = f"http://127.0.0.1:{inventory.server_port}"
-            from .orders import app  # it reads that variable
+            from .orders import app  # reads INVENTORY_URL on import
 
             with TestClient(app, raise_server_exceptions=False) as client:
                 yield client
             inventory.shutdown()
-        cluster.close()  # before its database is gone
+        cluster.close()  # before the database server stops
 
 
 def query(database: str, statement: str, *values: object) -> list[Any]:
@@ -37,7 +37,7 @@ def query(database: str, statement: str, *values: object) -> list[Any]:
 
 
 def books(sku: str) -> tuple[int, int]:
-    """How many pieces are ordered, and how many are available."""
+    """Return the ordered quantity and the available quantity of `sku`."""
     [(ordered,)] = query("orders", "SELECT coalesce(sum(quantity), 0) FROM orders WHERE sku = %s", sku)
     [(available,)] = query("inventory", "SELECT available FROM inventory_stock WHERE sku = %s", sku)
     return ordered, available
@@ -58,7 +58,7 @@ def test_an_order_that_is_sold_out_leaves_nothing(shop: TestClient) -> None:
 
 
 def test_a_failure_after_the_reservation_takes_it_back(shop: TestClient) -> None:
-    """The driver refuses this name when the order is flushed. By then the inventory has answered."""
+    """The driver rejects this customer name when the order is flushed, which is after the inventory has responded."""
     response = shop.post("/orders", json={"customer": "\0", "sku": "plum", "quantity": 3})
     assert (response.status_code, books("plum")) == (500, (0, 10))
     assert query("inventory", "SELECT * FROM pg_prepared_xacts") == []
