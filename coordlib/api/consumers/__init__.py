@@ -1,6 +1,6 @@
 """
-Running the application's code for each event.
+Consumers, which run application code for each event.
 
-`projections` keeps one view current, in a map or in `tables`. `consumer_groups` shares the streams among workers. The `runner`
-supervises the workers of both, and they call `handlers`.
+`projections` keeps a view up to date, either in a map or in SQL `tables`. `consumer_groups` distributes streams among
+workers. `runner` supervises both kinds of worker, which call the application's `handlers`.
 """

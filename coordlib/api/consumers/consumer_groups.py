@@ -1,18 +1,22 @@
 """
-Consumer groups: workers share out the streams, and handle each event at least once.
+Consumer groups, whose workers divide the streams among themselves and process each event at least once.
 
-A stream belongs to one of 32 partitions. A group is a `KeyPrefix` with an ephemeral key for each worker and a `Claim` for
-each partition. In each round a worker reads these keys, gives up and takes partitions, handles events, and acknowledges them.
+Each stream belongs to one of 32 partitions. A group is stored under a `KeyPrefix`, with an ephemeral key for each
+worker and a `Claim` for each partition. In each round, a worker reads these keys, releases and claims partitions,
+processes events, and acknowledges them.
 
 Invariants:
 
-- All events of a partition up to the position of its claim were handled or parked. This position never goes back.
-- A worker takes a partition only if the owner has given it up or has lost its ephemeral key. A lost key never comes back.
-- A worker writes only while it has its ephemeral key, and only if the claims are as it has read them.
-- A worker calls a function only after the claim notes the attempt. One note covers a page of events. If the worker dies,
-  the next one tries each event of this page alone, and first counts that attempt. So it finds an event that kills workers.
+- All events of a partition up to the position in its claim have been processed or parked. This position never
+  decreases.
+- A worker claims a partition only if the owner has released it or has lost its ephemeral key. A lost key is never
+  recreated.
+- A worker writes only while its ephemeral key exists, and only if the claims have not changed since it read them.
+- A worker calls a handler only after recording the attempt in the claim. One record covers a page of events. If the
+  worker dies, its successor tries each event of that page separately and counts the attempt beforehand, which isolates
+  any event that kills workers.
 
-Disk: the items of a group are "worker/<name>" and "<partition>". Those of its parked events are "<position>".
+Disk: the items of a group are "worker/<name>" and "<partition>". The items for its parked events are "<position>".
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ log = logging.getLogger("coordlib")
 
 PARTITIONS: Final = 32
 ROUND_MS: Final = 200
-"""A worker acknowledges an event after so long, or after the function that runs then. So one write covers many events."""
+"""How long a worker processes events before it acknowledges them all in one write. A running handler is allowed to finish."""
 
 DELAY_MS_MAX: Final = 30_000
 POLL_SECONDS: Final = 0.05
@@ -65,7 +69,7 @@ _PRESENT: Final = encode_value(None)
 
 
 class ParkedEvent(NamedTuple):
-    """An event that a consumer group has given up, with the text of its last error."""
+    """An event that a consumer group has stopped retrying, together with the text of its last error."""
 
     position: int
     stream: str
@@ -75,12 +79,12 @@ class ParkedEvent(NamedTuple):
 
 class Claim(NamedTuple):
     """
-    The state of a partition.
+    The stored state of one partition of a consumer group.
 
     Attributes:
-        position: Its events are acknowledged up to here.
-        tried: Its events up to here may have been tried.
-        attempts: Position and number of attempts, for the events that were tried alone.
+        position: The position up to which the partition's events have been acknowledged.
+        tried: The position up to which its events may have been attempted.
+        attempts: A (position, number of attempts) pair for each event that has been tried separately.
     """
 
     owner: str = ""
@@ -103,7 +107,7 @@ class Claim(NamedTuple):
 
 
 class _Retry(NamedTuple):
-    """A failed event. Its partition waits for it."""
+    """A failed event that is waiting to be retried, and that blocks its partition until then."""
 
     position: int
     due_ms: int
@@ -111,14 +115,14 @@ class _Retry(NamedTuple):
 
 
 def partition_of(stream: str) -> str:
-    # Disk: the positions of claims depend on it.
+    # Disk: the positions in stored claims depend on this mapping.
     return str(crc32(stream.encode()) % PARTITIONS)
 
 
 def _text_of(error: Exception) -> str:
     try:
         return f"{error!a:.500}"
-    except Exception:  # of the application's `__repr__`
+    except Exception:  # raised by the application's `__repr__`
         return type(error).__name__
 
 
@@ -126,7 +130,7 @@ ALL: Final = tuple(map(str, range(PARTITIONS)))
 
 
 class GroupSpec(NamedTuple):
-    """The validated arguments of a consumer group, and the keys in which it keeps its state."""
+    """The validated arguments of a consumer group, and the keys under which the group stores its state."""
 
     node: Node
     name: str
@@ -140,10 +144,10 @@ class GroupSpec(NamedTuple):
 
 
 class _GroupBase(Runner):
-    """What `ConsumerGroup` and `AsyncConsumerGroup` share. See `Cluster.consumer_group`."""
+    """The base class of `ConsumerGroup` and `AsyncConsumerGroup`. See `Cluster.consumer_group` for the arguments."""
 
     _kind = "consumer group"
-    _pause_ms_max = 1000  # its partitions wait meanwhile
+    _pause_ms_max = 1000  # kept short, because the worker's partitions stall during a pause
     _awaits = False
 
     def __init__(
@@ -158,7 +162,7 @@ class _GroupBase(Runner):
     ) -> None:
         for what, number, least in (("after", after, 0), ("attempts", attempts, 1)):
             if type(number) is not int or number < least:
-                raise UsageError(f"{what} is a whole number, {least} at least; got {number!r}")
+                raise UsageError(f"{what} must be an integer of at least {least}; got {number!r}")
         node = shard_for(node, name)
         super().__init__(node, name)
         encode_category(category)  # raises if the category is invalid
@@ -221,16 +225,16 @@ class _GroupBase(Runner):
 
     def _discard_gen(self, position: int) -> OpGen[None]:
         if type(position) is not int:
-            raise UsageError(f"position is that of a parked event; got {position!r}")
+            raise UsageError(f"position must be the position of a parked event; got {position!r}")
         yield from self._spec.parked.write_gen({str(position): None})
 
 
 class GroupWorker:
     """
-    One worker of a group. See `runner.Worker`.
+    One worker of a consumer group. It implements `runner.Worker`.
 
     Args:
-        unique: A name that no other worker has.
+        unique: A name that no other worker uses.
     """
 
     def __init__(self, group: GroupSpec, unique: str, warn: Warn) -> None:
@@ -251,7 +255,7 @@ class GroupWorker:
         self._retries: dict[str, _Retry] = {}
 
     def stop(self) -> None:
-        """End the round after the event that is being handled. Any thread may call this."""
+        """Finish the round after the current event and stop. This method is thread-safe."""
         self._events.close()
 
     @property
@@ -259,7 +263,10 @@ class GroupWorker:
         return self._events.is_closed
 
     def round_gen(self) -> OpGen[None]:
-        """Take a share, handle its next events, and acknowledge them. After an error the next round goes on."""
+        """
+        Claim this worker's partitions, process their next events and acknowledge them. It is safe to call again after
+        an error.
+        """
         mine = yield from self._share_gen()
         yield from self._work_gen(mine)
         yield from self._claim_gen(dict.fromkeys(mine, self._name))
@@ -271,18 +278,21 @@ class GroupWorker:
         self.failure = next((retry.error for retry in self._retries.values()), None)
 
     def leave_gen(self) -> OpGen[None]:
-        """Delete the ephemeral key, and so give up all partitions. This goes on in the background."""
+        """Release all partitions by deleting the worker's ephemeral key. The deletion completes in the background."""
         ephemeral, self._ephemeral = self._ephemeral, None
         if ephemeral is not None:
             yield ephemeral.withdrawal()
 
     def close(self) -> None:
-        """Do nothing, because the ephemeral key ends with the session."""
+        """Do nothing, because the ephemeral key is removed when the session expires."""
 
     # -- partitions
 
     def _share_gen(self) -> OpGen[list[str]]:
-        """Give up the partitions of other workers, and take the free ones of this worker. Returns those that it has."""
+        """
+        Release the partitions now assigned to other workers, claim any free ones assigned to this one, and return those
+        it owns.
+        """
         prefix = self._group.claims
         if not self._is_present:
             yield from self.leave_gen()
@@ -311,7 +321,7 @@ class GroupWorker:
 
     @property
     def _is_present(self) -> bool:
-        """Whether the ephemeral key was written, and its session still lives by this process's clock."""
+        """True if the worker's ephemeral key has been written and its session is still valid according to the local clock."""
         if self._ephemeral is None:
             return False
         request = self._ephemeral.request
@@ -326,7 +336,10 @@ class GroupWorker:
         return Claim(owner, done, 0 if reaches(done, tried) else tried, tuple(attempts.items()))
 
     def _claim_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
-        """Set the owners of partitions, acknowledge their events, and note attempts. False: it was refused."""
+        """
+        Write claims that set the partitions' owners, acknowledge events and record attempts. Return False if the write
+        is refused.
+        """
         claims = {
             partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()
         }
@@ -339,20 +352,24 @@ class GroupWorker:
         return True
 
     def _write_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
-        """Write if this worker is present, and the claims of these partitions have not changed."""
+        """
+        Write `changes` if this worker is still registered and the claims of `partitions` are unchanged. Return True on
+        success.
+        """
         has = self._group.claims.has
         conditions = [has(item, self._items.get(item)) for item in (self._name, *partitions)]
         try:
             return (yield from target.write_gen(changes, conditions))
         except Exception:
-            # The write may still happen, and give up a partition while this worker uses it. So go on under a new name.
+            # The write may still take effect and release a partition that this worker is using, so continue under a new
+            # name.
             yield from self.leave_gen()
             raise
 
     # -- events
 
     def _work_gen(self, mine: list[str]) -> OpGen[None]:
-        """Wait for events of these partitions, and handle them until the round ends."""
+        """Wait for events in the partitions `mine`, and process them until the round is over."""
         end_ms = FOREVER_MS
         while (now := self._clock()) < end_ms and not self.is_stopped:
             waiting = {
@@ -365,7 +382,8 @@ class GroupWorker:
             events = yield from self._fetch_gen(ready, min([end_ms, *waiting.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
             position = self._events.position
-            is_noted = False  # whether the claims say that this page is being tried, and that no event is tried alone
+            # True while the claims record an attempt at this whole page, not at a single event.
+            is_noted = False
             for event in events:
                 partition = partition_of(event.stream)
                 if partition not in ready or reaches(self._done[partition], event.position):
@@ -391,7 +409,7 @@ class GroupWorker:
                 self._done[partition] = latest(self._done[partition], position)
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
-        """The next events after the partition that is furthest behind."""
+        """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
         since = earliest(self._done[partition] for partition in partitions)
         self._events.seek(since)
         try:
@@ -400,13 +418,16 @@ class GroupWorker:
             shard = index_of(error.oldest - 1 - since)
             if not error.is_lost or part_of(since, shard) == part_of(self._group.after, shard):
                 raise
-            # The claims are on another shard than the events, and were copied later. A group has nothing to rebuild.
-            self._warn("has handled events that are lost, and goes on with the new ones", error)
+            # The backup copied the shard with the claims later than the shard with the events. A group has no view to
+            # rebuild.
+            self._warn(
+                "has handled events that were lost in a restore, and continues with the new ones", error
+            )
             self._events.seek(error.oldest - 1)
             return []
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
-        """Call the event's function, unless its attempts are used up. Returns whether the event is handled or parked."""
+        """Call the handler for `event` unless its attempts are used up. Return True if the event was processed or parked."""
         group = self._group
         failure: Exception
         if attempt > group.attempts:
@@ -415,7 +436,7 @@ class GroupWorker:
             self.current = event
             try:
                 yield from group.handlers.call_gen(event)
-            except Exception as error:  # of the application
+            except Exception as error:  # raised by the application
                 failure = error
             else:
                 return True
@@ -435,56 +456,66 @@ class GroupWorker:
 
 class ConsumerGroup(_GroupBase, ThreadRunner):
     """
-    Workers that share out the streams: see `Cluster.consumer_group`. The handle is one worker while it runs.
+    A group of workers that divide the streams among themselves and process each event at least once.
 
-    The other methods need no running worker. They may raise NoQuorum, and those that write also CommitTimeout.
+    Create one with `Cluster.consumer_group`. While it is running, this object is one of the group's workers::
+
+        def send_receipt(event):
+            print("paid:", event.stream, event.data)
+
+        cluster.consumer_group("receipts", {"Paid": send_receipt}).run()
+
+    The methods that inspect the group or manage parked events do not need a running worker. They may raise NoQuorum,
+    and those that write may also raise CommitTimeout.
 
     .. versionadded:: 0.1
     """
 
     def position(self) -> int:
-        """The position up to which the group has handled or parked all events, and acknowledged them."""
+        """Return the position up to which the group has processed or parked, and then acknowledged, all events."""
         return self._node.run(self._position_gen())
 
     def lag(self) -> int:
-        """The number of events, of all types, that were appended since then."""
+        """Return the number of events of any type that have been appended after the group's position."""
         return self._node.run(self._lag_gen())
 
     def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """
-        Wait until the group has reached a position, for at most `timeout` seconds. Returns whether it has.
+        Wait up to `timeout` seconds for the group to reach `position`, and return True if it does.
 
         Raises:
-            RevisionCompacted: A restore has lost this position.
+            RevisionCompacted: The position was lost in a restore.
         """
         return self._node.run(self._wait_gen(position, timeout))
 
     def parked(self) -> list[ParkedEvent]:
-        """The events whose last attempt has failed, the oldest first."""
+        """Return the events that were parked because all their attempts failed, oldest first."""
         return self._node.run(self._parked_gen())
 
     def replay(self, position: int) -> None:
         """
-        Call the function of a parked event on this thread. If it raises, so does this, and the event stays parked.
+        Call the handler for the parked event at `position` on the current thread, and unpark the event if it succeeds.
 
-        The workers go on meanwhile, also with the stream of this event.
+        If the handler raises, the exception propagates and the event stays parked. The workers keep running in the
+        meantime, and may process other events from the same stream.
 
         Raises:
             KeyMissing: No event is parked at this position.
-            RevisionCompacted: The event is no longer kept.
+            RevisionCompacted: The event has been dropped from its stream.
         """
         self._node.run(self._replay_gen(position))
 
     def discard(self, position: int) -> None:
-        """Forget a parked event without handling it. It stays in its stream."""
+        """Remove the event at `position` from the parked events without processing it. The event remains in its stream."""
         self._node.run(self._discard_gen(position))
 
 
 class AsyncConsumerGroup(_GroupBase, TaskRunner):
     """
-    `ConsumerGroup` for tasks. Its functions may be `async def`. They run in the event loop, one at a time.
+    The asyncio version of `ConsumerGroup`. Its handlers may be coroutine functions, and run one at a time in the event
+    loop.
 
-    Cancelling `run` or `close` cancels the running function, and its event comes again.
+    Cancelling `run` or `close` cancels the running handler, and its event is delivered again.
 
     .. versionadded:: 0.1
     """
@@ -492,25 +523,28 @@ class AsyncConsumerGroup(_GroupBase, TaskRunner):
     _awaits = True
 
     async def position(self) -> int:
-        """See `ConsumerGroup.position`."""
+        """Return the position up to which the group has acknowledged all events. See `ConsumerGroup.position`."""
         return await self._node.arun(self._position_gen())
 
     async def lag(self) -> int:
-        """See `ConsumerGroup.lag`."""
+        """Return the number of events that have been appended after the group's position. See `ConsumerGroup.lag`."""
         return await self._node.arun(self._lag_gen())
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
-        """See `ConsumerGroup.wait`."""
+        """
+        Wait up to `timeout` seconds for the group to reach `position`, and return True if it does. See
+        `ConsumerGroup.wait`.
+        """
         return await self._node.arun(self._wait_gen(position, timeout))
 
     async def parked(self) -> list[ParkedEvent]:
-        """See `ConsumerGroup.parked`."""
+        """Return the events that were parked because all their attempts failed, oldest first."""
         return await self._node.arun(self._parked_gen())
 
     async def replay(self, position: int) -> None:
-        """See `ConsumerGroup.replay`."""
+        """Call the handler for the parked event at `position` in the current task. See `ConsumerGroup.replay`."""
         await self._node.arun(self._replay_gen(position))
 
     async def discard(self, position: int) -> None:
-        """See `ConsumerGroup.discard`."""
+        """Remove the event at `position` from the parked events without processing it. See `ConsumerGroup.discard`."""
         await self._node.arun(self._discard_gen(position))

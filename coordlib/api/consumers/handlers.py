@@ -1,4 +1,4 @@
-"""The application's functions of a projection or a consumer group: one for each type of events."""
+"""The application's event handlers for a projection or a consumer group. There is one handler for each event type."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _not_awaited(handler: Handler) -> FlavourError:
 
 
 def check_handler(handler: Handler, *, awaits: bool = False) -> None:
-    """Refuse a function whose body would never run."""
+    """Reject a handler whose body would never run: a generator function, or a coroutine function unless `awaits` is true."""
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise UsageError(
             f"{handler!r} has a `yield`, and nothing would iterate it. Use a function without one"
@@ -36,14 +36,17 @@ def check_handler(handler: Handler, *, awaits: bool = False) -> None:
 
 
 def call(handler: Handler, *arguments: Any) -> None:
-    """Call a plain function. Whatever it raises, it does not end a worker's thread."""
+    """
+    Call a synchronous handler. On a worker thread, convert exceptions such as SystemExit so that they cannot kill the
+    thread.
+    """
     try:
         result = handler(*arguments)
     except Exception:
         raise
     except BaseException as error:
         if threading.current_thread() is threading.main_thread() or type(error).__name__ == "GreenletExit":
-            raise  # a signal may end the program, or gevent kills the worker
+            raise  # a signal may be terminating the program, or gevent is killing the worker
         raise RuntimeError(f"the function has raised {error!r}") from error
     if inspect.iscoroutine(result):
         result.close()
@@ -52,15 +55,15 @@ def call(handler: Handler, *arguments: Any) -> None:
 
 class Handlers:
     """
-    The application's functions, by the type of events.
+    A table that dispatches each event to the application's handler for its type.
 
     Args:
-        awaits: Whether they may be `async def`.
+        awaits: If True, the handlers may be coroutine functions.
     """
 
     def __init__(self, handlers: Mapping[Any, Handler], *, awaits: bool = False) -> None:
         if not isinstance(handlers, Mapping) or not handlers or not all(map(callable, handlers.values())):
-            raise UsageError(f"handlers is a dict with a function for each type of events; got {handlers!r}")
+            raise UsageError(f"handlers must be a dict with a function for each event type; got {handlers!r}")
         for handler in handlers.values():
             check_handler(handler, awaits=awaits)
         self.types = list(handlers)
@@ -69,7 +72,7 @@ class Handlers:
             for name in reader_of(kind)[0]:
                 if self._by_name.setdefault(name, handler) != handler:
                     raise UsageError(
-                        f"handlers has two functions for events of type {name!r}: make one of them"
+                        f"handlers has two functions for events of type {name!r}: combine them into one"
                     )
 
     def call(self, event: Event, *view: Any) -> None:
@@ -87,8 +90,8 @@ class Handlers:
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
-            # Nobody has cancelled the worker, so it must not end.
-            raise RuntimeError("the function has awaited something that was cancelled") from error
+            # The worker itself was not cancelled, so it must keep running.
+            raise RuntimeError("the function awaited something that was cancelled") from error
         except (Exception, GeneratorExit, KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:

@@ -1,9 +1,9 @@
 """
-Projections: views that follow the events, such as a table of balances.
+Projections, which keep a view such as a table of balances up to date with the events.
 
-A projection keeps the position up to which it has read. If the view is a table or a replicated map, both change in one
-transaction, so each event counts exactly once. The lock only saves work: a process that has lost it without knowing finds
-another position than it expects, and changes nothing.
+A projection stores a mark, which is the position up to which it has read. If the view is a table or a replicated map,
+the view and the mark change in one transaction, so each event is applied exactly once. The lock only avoids duplicate
+work, because a process that has unknowingly lost it finds an unexpected mark and changes nothing.
 """
 
 from __future__ import annotations
@@ -47,23 +47,23 @@ __all__ = ["AsyncProjection", "Projection"]
 log = logging.getLogger("coordlib")
 
 KEYS_MAX: Final = 100
-"""So many events share a transaction of the cluster."""
+"""The maximum number of events that are applied in one cluster transaction."""
 
 BATCH_SHARE: Final = 0.2
-"""A batch should take this share of the timeout."""
+"""The fraction of the timeout that one batch should take."""
 
 GROWTH: Final = 8.0
 GROWTH_AFTER_FAILURE: Final = 1.1
-"""The first batch has one event. Each one may be so many times as large as the one before."""
+"""The maximum factors by which a batch may be larger than the previous one. The first batch has one event."""
 
 NOTE_SECONDS: Final = 1.0
-"""While there are only events that the projection does not want, their position is stored so often."""
+"""The interval at which the position is stored while the projection only encounters events that it ignores."""
 
 LIVE_SECONDS: Final = 1.0
-"""While events keep coming, a view never has all of them. It is live when it is behind by no more than this."""
+"""The largest delay at which a view counts as live. While events keep arriving, a view never catches up completely."""
 
 LOCK_SECONDS: Final = 1.0
-"""So long `close` may take while another process has the lock."""
+"""The timeout of each attempt to acquire the lock, which limits how long `close` takes while another process holds it."""
 
 POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
@@ -75,25 +75,25 @@ _REBUILD: Final = (
 
 
 class View(Protocol):
-    """Where a projection has its view and its mark."""
+    """The storage that holds a projection's view and its mark, which records the position that the view has reached."""
 
     batch_events: int
 
     def read(self) -> Mark: ...
 
     def prepare(self) -> None:
-        """Make it ready for `advance`."""
+        """Create any storage that `advance` needs."""
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         """
-        Call `change` with the view, and set the mark.
+        Call `change` with the view, and move the mark from `before` to `after`.
 
         Raises:
-            ConditionFailed: The mark was not `before`. Nothing was changed.
+            ConditionFailed: The stored mark was not `before`. Nothing was changed.
         """
 
     def close(self) -> None:
-        """Give up what `advance` has not finished."""
+        """Release the view's resources, abandoning any work that `advance` has not finished."""
 
 
 def _ahead(name: str, position: int) -> UsageError:
@@ -105,7 +105,7 @@ def _ahead(name: str, position: int) -> UsageError:
 
 
 class MapView:
-    """A replicated map, together with the mark in another one."""
+    """A projection's view that is stored in a replicated map. The mark is kept in a separate map."""
 
     batch_events = KEYS_MAX
 
@@ -115,7 +115,7 @@ class MapView:
         self._name = name
         self._key = (
             name if view is None else f"{name}@{view.name}"
-        )  # Disk: another map begins with the first event
+        )  # Disk: a projection into a different map starts from the first event
         self._view = view
         self._marks: Map[str, list[Any]] = Map(node, "coordlib.projections")
 
@@ -124,7 +124,7 @@ class MapView:
         return Mark(int(position), bool(is_live))
 
     def prepare(self) -> None:
-        """There is nothing to do."""
+        """Do nothing, because a map needs no preparation."""
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         with new_transaction(Transaction, root_of(self._node), self._options):
@@ -134,11 +134,14 @@ class MapView:
             self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
 
     def close(self) -> None:
-        """There is nothing to do."""
+        """Do nothing, because a map holds no resources."""
 
 
 class NoView(MapView):
-    """Side effects. The mark follows them, one event at a time."""
+    """
+    The stand-in view of a projection that only has side effects. The mark is stored after each event has been
+    processed.
+    """
 
     batch_events = 1
 
@@ -152,7 +155,7 @@ class _Spec(NamedTuple):
     """The validated arguments of a projection."""
 
     node: Node
-    shard: Node  # has the projection's lock and mark, and its map if it has one
+    shard: Node  # holds the projection's lock, its mark and its map, if any
     name: str
     handlers: Handlers
     into: Map | Callable[[], Any] | None
@@ -172,7 +175,7 @@ class _Spec(NamedTuple):
 
 
 class _ProjectionBase(Runner):
-    """What `Projection` and `AsyncProjection` share. See `Cluster.projection`."""
+    """The base class of `Projection` and `AsyncProjection`. See `Cluster.projection` for the arguments."""
 
     _kind = "projection"
 
@@ -186,11 +189,13 @@ class _ProjectionBase(Runner):
         timeout: float = 5.0,
     ) -> None:
         if not re.fullmatch(r"[\w.-]{1,200}", name):
-            raise UsageError(f"the name of a projection has letters, digits, '_', '-' and '.'; got {name!r}")
+            raise UsageError(
+                f"the name of a projection may only contain letters, digits, '_', '-' and '.'; got {name!r}"
+            )
         is_factory = callable(into) and not hasattr(type(into), "cursor")  # sqlite3 has callable connections
         if not (into is None or isinstance(into, _MapBase) or is_factory):
             raise UsageError(
-                "into is a replicated map, or a function that opens a new connection, such as "
+                "into must be a replicated map, or a function that opens a new connection, such as "
                 f"`lambda: sqlite3.connect(path)`; got {type(into).__name__}"
             )
         if inspect.iscoroutinefunction(on_live):
@@ -218,7 +223,10 @@ class _ProjectionBase(Runner):
         node, deadline_ms = self._node, deadline_of(self._node, timeout)
 
         def poll() -> bool:
-            """It ends soon, because the task that waits for it may be cancelled."""
+            """
+            Poll briefly and return True if the view reaches `position`. The time is limited because the task may be
+            cancelled.
+            """
             end_ms = min(deadline_ms, node.clock() + POLL_MS_MAX)
             with closing(self._spec.open_view()) as view:
                 while not reaches(view.read().position, position):
@@ -240,7 +248,11 @@ class _ProjectionBase(Runner):
 
 
 class _Worker:
-    """Takes the lock, and applies one batch in each round. It blocks, and stays on one thread. See `runner.Worker`."""
+    """
+    The worker of a projection, which acquires the lock and applies one batch of events per round.
+
+    It implements `runner.Worker` with blocking calls, and always runs on the same thread.
+    """
 
     def __init__(self, projection: _Spec, warn: Warn) -> None:
         self.current: object = None
@@ -252,12 +264,12 @@ class _Worker:
         self._streams = ReplicatedStreams(projection.node)
         self._lock = Lock(lock_spec(projection.shard, f"coordlib.projection.{projection.name}"))
         self._held = ExitStack()
-        self._own: tuple[Grant, View, BatchSubscription] | None = None  # while it has the lock
+        self._own: tuple[Grant, View, BatchSubscription] | None = None  # set while the lock is held
         self._mark = Mark()
-        self._events: list[Event] = []  # fetched, and not applied yet
-        self._size, self._growth = 1, GROWTH  # of the next batch
-        self._noted = 0.0  # when the mark was last stored or read without events
-        self._newest = 0, -LIVE_SECONDS  # the position of the newest event, and when it was
+        self._events: list[Event] = []  # fetched but not yet applied
+        self._size, self._growth = 1, GROWTH  # the size of the next batch, and its growth factor
+        self._noted = 0.0  # when the mark was last stored or checked while idle
+        self._newest = 0, -LIVE_SECONDS  # the newest event's position, and when it was read
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -272,7 +284,7 @@ class _Worker:
 
     def close(self) -> None:
         self._own, self._events, self.current = None, [], None
-        with suppress(CoordError):  # the release goes on in the background
+        with suppress(CoordError):  # the release continues in the background
             self._held.close()
 
     def _round(self) -> None:
@@ -287,7 +299,7 @@ class _Worker:
             raise
 
     def _take(self) -> tuple[Grant, View, BatchSubscription] | None:
-        """Take the lock, open the view, and go on from its mark. None: another process has the lock."""
+        """Acquire the lock, open the view and subscribe from its mark. Return None if another process holds the lock."""
         projection = self._projection
         grant = self._lock.acquire(timeout=LOCK_SECONDS)
         if grant is None:
@@ -302,7 +314,7 @@ class _Worker:
             self._mark, self.failure = mark, None
         own, newest = self._node.run(self._streams.counts_gen(max(0, mark.position)))
         if not reaches(newest, own):
-            # New events will fill these positions and hide the difference. So the view must remember it.
+            # New events will fill these positions and hide the mismatch, so record it in the view.
             self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), lambda *_: None)
         if self._mark.position < 0:
             raise _ahead(projection.name, -self._mark.position)
@@ -310,7 +322,10 @@ class _Worker:
         return grant, view, BatchSubscription(self._node, after, projection.handlers.types, None)
 
     def _resumable(self, position: int) -> int:
-        """Where to go on after the position of the mark. Raises RevisionCompacted if the view has lost events."""
+        """
+        Return the position from which to resume, given the mark's. Raise RevisionCompacted if the view contains lost
+        events.
+        """
         try:
             self._node.run(self._streams.check_position_gen(position))
         except RevisionCompacted as error:
@@ -319,7 +334,9 @@ class _Worker:
                 raise
             # The backup copied the shard with the stored position later than the shard with the events.
             # This projection has no view that could be rebuilt.
-            self._warn("has handled events that are lost, and goes on with the new ones", error)
+            self._warn(
+                "has handled events that were lost in a restore, and continues with the new ones", error
+            )
             return self._resumable(error.oldest - 1)
         return position
 
@@ -337,7 +354,7 @@ class _Worker:
         elif time.monotonic() - self._noted > NOTE_SECONDS:
             if position > mark.position:
                 self._advance(grant, view, Mark(position, mark.is_live), lambda *_: None)
-            elif projection.into is not None and view.read() != mark:  # somebody has reset the view
+            elif projection.into is not None and view.read() != mark:  # the view has been reset
                 self.close()
             self._noted = time.monotonic()
 
@@ -354,7 +371,10 @@ class _Worker:
         self._mark, self.current = mark, None
 
     def _apply_batch(self, grant: Grant, view: View, fetched: int) -> None:
-        """Apply the next events, and choose the size of the next batch. Raises only if one event has failed alone."""
+        """
+        Apply the next batch of events and choose the size of the following one. Raise only if a single-event batch
+        fails.
+        """
         batch = self._events[: self._size]
         position = (
             fetched if len(batch) == len(self._events) else latest(self._mark.position, batch[-1].position)
@@ -370,7 +390,7 @@ class _Worker:
                 self.failure = error
                 raise
             name = self._projection.name
-            log.warning("projection %r goes on with a smaller batch: %r, at %r", name, error, self.current)
+            log.warning("projection %r continues with a smaller batch: %r, at %r", name, error, self.current)
             self.close()
             return
         self._events, self.failure = self._events[len(batch) :], None
@@ -387,49 +407,62 @@ class _Worker:
             except (
                 ClusterClosed,
                 ForkedError,
-            ) as error:  # perhaps of another cluster: the runner checks its own
+            ) as error:  # may come from another cluster; the runner checks its own
                 raise RuntimeError(f"the function has raised {error!r}") from error
 
 
 class Projection(_ProjectionBase, ThreadRunner):
     """
-    Calls functions for the events of the cluster, in order: see `Cluster.projection`.
+    A consumer that calls a handler for each of the cluster's events in order, usually to maintain a view.
 
-    Any number of processes may run it. One does the work, and another goes on when that one ends. It never skips an event. If a
-    function raises an exception, the view stays at the event before, and the event is tried again, ever more rarely.
+    Create one with `Cluster.projection`::
+
+        def count_payment(event, totals):
+            totals.add(event.stream, event.data["amount"])
+
+        totals = cluster.map("totals")
+        cluster.projection("totals", {"Paid": count_payment}, into=totals).run()
+
+    Any number of processes may run the same projection. One of them does the work, and another takes over when it
+    stops. Events are never skipped. If a handler raises an exception, the view stays at the previous event and the
+    failed event is retried with increasing delays.
 
     .. versionadded:: 0.1
     """
 
     def position(self) -> int:
-        """The position up to which the view has all events. Any process may ask."""
+        """Return the position up to which all events have been applied to the view. This works in any process."""
         return self._position()
 
     def lag(self) -> int:
-        """The number of events, of all types, that were appended since then. Any process may ask."""
+        """
+        Return the number of events of any type that have been appended after the view's position. This works in any
+        process.
+        """
         return self._lag()
 
     def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """
-        Wait until the view has all events up to a position, for example that of an aggregate that was just changed.
+        Wait until the view includes all events up to `position`, such as the position of an aggregate that you just
+        changed.
 
         Args:
-            timeout: Seconds. None: without a limit.
+            timeout: The maximum time to wait, in seconds, or None to wait indefinitely.
 
         Returns:
-            Whether it has them.
+            True if the view has reached the position, or False if the timeout expired.
 
         Raises:
-            RevisionCompacted: A restore has lost this position.
+            RevisionCompacted: The position was lost in a restore.
         """
         return self._node.run(self._wait_gen(position, timeout))
 
 
 class AsyncProjection(_ProjectionBase, TaskRunner):
     """
-    `Projection` for an AsyncCluster. Its functions are plain ones, and run on a thread of their own.
+    The asyncio version of `Projection`. Its handlers are plain functions, and run on a dedicated thread.
 
-    After a cancellation, this thread still finishes its batch.
+    If the projection is cancelled, that thread still finishes its current batch.
 
     .. versionadded:: 0.1
     """
@@ -441,13 +474,13 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
             worker.stop()
 
     async def position(self) -> int:
-        """See `Projection.position`."""
+        """Return the position up to which all events have been applied to the view. See `Projection.position`."""
         return await in_thread(self._position)
 
     async def lag(self) -> int:
-        """See `Projection.lag`."""
+        """Return the number of events that have been appended after the view's position. See `Projection.lag`."""
         return await in_thread(self._lag)
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
-        """See `Projection.wait`."""
+        """Wait until the view includes all events up to `position`, and return False on timeout. See `Projection.wait`."""
         return await self._node.arun(self._wait_gen(position, timeout))

@@ -1,10 +1,10 @@
 """
-The supervisor of the application's functions, for projections and consumer groups, on a thread or in a task.
+The supervisor that runs projections and consumer groups, on a thread or in a task.
 
-A runner repeats the rounds of a `Worker`. After an error it backs off. While the worker is stuck, the runner says why: in
-`error`, in the log, and in the handle's `Stalls`, from which the metrics come.
+A runner executes the rounds of a `Worker` in a loop, and backs off after an error. While the worker is stuck, the
+runner reports the reason in `error`, in the log, and in the cluster object's `Stalls`, which feed the metrics.
 
-What must not live here: positions, views and partitions.
+Positions, views and partitions do not belong in this module.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ T = TypeVar("T")
 
 PAUSE_MS: Final = 100
 PAUSE_MS_MAX: Final = 30_000
-"""After an error, a runner waits for the first time, then twice as long each time, up to the second."""
+"""The initial and maximum pause after an error. The pause doubles with each consecutive error."""
 
 CHECK_SECONDS: Final = 0.1
-"""While it waits, a runner checks so often whether it can stop."""
+"""The interval at which a waiting runner checks whether it should stop."""
 
 LOOKS: Final = 5
-"""A runner looks at its worker so often within the time after which a function counts as blocked."""
+"""The number of consecutive checks that must find the same handler running before it counts as blocked."""
 
 
 class Worker(Protocol):
     """
-    The work of a runner.
+    The interface of the worker that a runner supervises.
 
     Attributes:
-        current: The event or the call that the application's code is busy with, or None.
-        failure: The error of an event that the worker will try again.
+        current: The event or call that the application's code is currently processing, or None.
+        failure: The error raised for an event that the worker is going to retry, or None.
     """
 
     current: object
@@ -58,24 +58,31 @@ class Worker(Protocol):
     def is_stopped(self) -> bool: ...
 
     def stop(self) -> None:
-        """End the round soon. Any thread may call this."""
+        """Ask the worker to finish its current round soon and stop. This method is thread-safe."""
 
     def round_gen(self) -> OpGen[None]:
-        """Do some work, or wait a while for some. After an error the next round goes on."""
+        """Do one round of work, or wait briefly for work to arrive. It is called again even after it has raised."""
 
     def leave_gen(self) -> OpGen[None]:
-        """Give up the work, so that other workers can take it."""
+        """Give up this worker's share of the work, so that other workers can take it over."""
 
     def close(self) -> None:
-        """Release what the worker holds on its thread. Unlike `leave_gen`, this also runs if the cluster is closed."""
+        """
+        Release the resources that the worker holds on its thread. Unlike `leave_gen`, this runs even if the cluster is
+        closed.
+        """
 
 
 Warn: TypeAlias = Callable[[str, Exception], None]
-"""Logs a warning about a runner: the rest of a sentence that begins with the runner's name, and the error."""
+"""A function that logs a warning about a runner. It takes the text that follows the runner's name, and the error."""
 
 
 async def in_thread(function: Callable[[], T]) -> T:
-    """Call a function on a new thread, which leaves the event loop's pool free. A cancelled task does not wait for it."""
+    """
+    Call `function` on a new thread and return its result, without occupying the event loop's thread pool.
+
+    If the task is cancelled, it does not wait for the thread to finish.
+    """
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 
@@ -90,7 +97,7 @@ async def in_thread(function: Callable[[], T]) -> T:
 
 
 class Runner:
-    """What `ThreadRunner` and `TaskRunner` share."""
+    """The base class of `ThreadRunner` and `TaskRunner`, which supervises a worker and reports its errors."""
 
     _kind: str
     _blocked_seconds = 10.0  # a function that takes longer counts as blocked
@@ -100,7 +107,7 @@ class Runner:
         self.name = plain_name(name)
         self._node = node
         self._failure: Exception | None = None
-        self._failures = 0  # since the worker was last free of errors
+        self._failures = 0  # the number of errors since the worker last ran cleanly
         self._blocked: tuple[Worker, object, TimeoutError] | None = None
 
     def __repr__(self) -> str:
@@ -108,7 +115,10 @@ class Runner:
 
     @property
     def error(self) -> Exception | None:
-        """Why it is stuck in this process, or None. For a function that does not return, it is a TimeoutError."""
+        """
+        The error that is holding up this process's worker, or None. A handler that does not return causes a
+        TimeoutError.
+        """
         return self._blockage() or self._failure
 
     def _blockage(self) -> TimeoutError | None:
@@ -119,7 +129,7 @@ class Runner:
         raise NotImplementedError
 
     def _supervise_gen(self, worker: Worker) -> OpGen[None]:
-        """One round. After an error it logs the error and backs off."""
+        """Run one round of `worker`. If it fails, log the error and back off."""
         try:
             try:
                 yield from worker.round_gen()
@@ -147,7 +157,10 @@ class Runner:
         log.warning("%s %r %s: %s", self._kind, self.name, text, error, exc_info=error, extra=extra)
 
     def _monitor(self, worker: Worker) -> threading.Event:
-        """Watch the worker from another thread, and let the metrics see its error, until the returned event is set."""
+        """
+        Start a thread that detects blocked handlers and exposes errors to the metrics. Set the returned event to stop
+        it.
+        """
         has_ended, stalls = threading.Event(), root_of(self._node).component(Stalls)
 
         def watch() -> None:
@@ -181,20 +194,20 @@ class Runner:
 
 
 class ThreadRunner(Runner):
-    """A runner for threads."""
+    """A runner that executes its worker on the calling thread or on a background thread."""
 
     _worker: Worker | None = None
     _thread: threading.Thread | None = None
     _is_closed = False
 
     def run(self) -> None:
-        """Work on this thread, until another thread or a signal handler calls `close`, or the cluster is closed."""
+        """Process events on this thread until another thread or a signal handler calls `close`, or the cluster is closed."""
         worker = self._worker = self._new_worker()
         if not self._is_closed:
             self._work(worker)
 
     def start(self) -> None:
-        """Work on a thread of its own, until `close`. If it runs already, do nothing."""
+        """Start processing events on a background thread until `close` is called. Do nothing if it is already running."""
         if self._thread is not None and self._thread.is_alive() and not self._is_closed:
             return
         self._is_closed, self._worker = False, self._new_worker()
@@ -203,7 +216,10 @@ class ThreadRunner(Runner):
         self._thread.start()
 
     def close(self) -> None:
-        """Stop after the events that are being handled, and wait for that, unless `error` says that a function is blocked."""
+        """
+        Stop, and wait for the current events to be processed. Do not wait for a handler that `error` reports as
+        blocked.
+        """
         self._is_closed, thread = True, self._thread
         if self._worker is not None:
             self._worker.stop()
@@ -220,18 +236,18 @@ class ThreadRunner(Runner):
 
 
 _working: Final = contextvars.ContextVar[Worker]("coordlib.worker")
-"""The worker that has called the present function."""
+"""The worker that called the currently running handler."""
 
 
 class TaskRunner(Runner, AsyncBlock):
-    """A runner for tasks."""
+    """A runner that executes its worker in an asyncio task."""
 
     _running: tuple[Worker, asyncio.Task[None]] | None = None
 
     def _task(self) -> asyncio.Task[None]:
         if self._running is None or self._running[1].done() or self._running[0].is_stopped:
             worker = self._new_worker()
-            # An empty context: the worker must not join a transaction of the caller.
+            # Use an empty context, because the worker must not join the caller's transaction.
             self._running = worker, asyncio.create_task(self._awork(worker), context=contextvars.Context())
         return self._running[1]
 
@@ -247,15 +263,15 @@ class TaskRunner(Runner, AsyncBlock):
                 await self._node.arun(worker.leave_gen())
 
     async def start(self) -> None:
-        """Work in a task of its own, until `close`. If it runs already, do nothing."""
+        """Start processing events in a background task until `close` is called. Do nothing if it is already running."""
         self._task()
 
     async def run(self) -> None:
-        """Work until `close` is called, or this task is cancelled. Events that were not finished come again."""
+        """Process events until `close` is called or this task is cancelled. Unfinished events are delivered again later."""
         await self._task()
 
     async def close(self) -> None:
-        """Stop after the events that are being handled, and wait for that. If a function is blocked, cancel the work."""
+        """Stop, and wait for the current events to be processed. If a handler is blocked, cancel the worker instead."""
         if self._running is None:
             return
         worker, task = self._running

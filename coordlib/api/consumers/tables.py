@@ -1,10 +1,11 @@
 """
-The view of a projection in a SQL database. Its mark is in the table `coordlib_projections`.
+Projection views that are stored in a SQL database. Their marks are kept in the table `coordlib_projections`.
 
-With a server, each transaction is a branch of a resource (see `txn.resources`) that commits in one phase. So the server ends
-it at its timeout, also if this process freezes. And it does not commit after a statement has failed.
+With a database server, each transaction is a branch of a resource (see `txn.resources`) that commits in one phase. As a
+result, the server aborts the transaction at its timeout even if this process freezes, and the transaction cannot commit
+after a statement has failed.
 
-Invariant: only `DatabaseView._transaction` commits. A function that ends the transaction itself makes its batch fail.
+Invariant: only `DatabaseView._transaction` commits. If a handler commits or rolls back, its batch fails.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from coordlib.txn.gtid import TAG_SIZE, BranchName
 __all__ = ["DatabaseView", "Mark", "overtaken"]
 
 ROWS_MAX: Final = 1000
-"""So many events share a transaction of a database, whose commits take long."""
+"""The maximum number of events that are applied in one database transaction. It is large because commits are slow."""
 
 _ENDED: Final = "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
 _POSTGRESQL_NO_TABLE: Final = "42P01"
@@ -34,18 +35,18 @@ _MARIADB_NO_TABLE: Final = 1146
 
 
 class Mark(NamedTuple):
-    """How far a projection is."""
+    """The stored progress of a projection."""
 
     position: int = 0  # negated if the view has the events of another cluster
     is_live: bool = False  # whether `on_live` was called
 
 
 def overtaken(name: str) -> ConditionFailed:
-    return ConditionFailed(f"another process goes on with the projection {name!r}; nothing was changed")
+    return ConditionFailed(f"another process has taken over the projection {name!r}; nothing was changed")
 
 
 def _own(connection: Any) -> Any:
-    """The driver's connection. One of SQLAlchemy leaves its pool."""
+    """Return the underlying driver connection. A SQLAlchemy connection is detached from its pool."""
     if not hasattr(connection, "driver_connection"):
         return connection
     own = connection.driver_connection
@@ -63,12 +64,12 @@ def _is_table_missing(error: Exception) -> bool:
 
 class DatabaseView:
     """
-    Tables of a database, together with the mark.
+    A projection's view that is stored in database tables, together with its mark.
 
-    Statements have no parameters, because each driver has its own syntax for them.
+    The SQL statements use no parameters, because each driver has its own placeholder syntax.
 
     Raises:
-        UsageError: The driver has no resource, or the connection commits each statement.
+        UsageError: The driver is not supported, or the connection is in autocommit mode.
     """
 
     batch_events = ROWS_MAX
@@ -85,7 +86,10 @@ class DatabaseView:
             raise
 
     def _open(self, connect: Callable[[], Any]) -> Any:
-        """The resource for the connection. None for SQLite, whose resource takes no connection of the application."""
+        """
+        Create the resource for the connection. Return None for SQLite, whose resource cannot use an application's
+        connection.
+        """
         connection = self._connection
         if "psycopg" in self._drivers:
             with fork.importing:
@@ -121,26 +125,29 @@ class DatabaseView:
         try:
             yield
         except BaseException:
-            with suppress(Exception):  # of the driver: the connection is closed, which has the same effect
+            with suppress(Exception):  # a driver error closes the connection, which also rolls back
                 roll_back()
             raise
         commit()
 
     @contextmanager
     def _lent(self) -> Iterator[None]:
-        """Let no statement in this block commit. MariaDB itself refuses that in a branch."""
+        """
+        Prevent the statements in this block from committing. MariaDB needs no help, because it refuses to commit in a
+        branch.
+        """
         if self._resource is None:
             with self._lent_sqlite():
                 yield
         elif "psycopg" in self._drivers:
-            # A commit evaluates the query of a cursor WITH HOLD, and this one then fails.
+            # A commit evaluates the query of a cursor declared WITH HOLD, and this query is written to fail.
             self._execute(
                 f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int"
             )
             yield
             with suppress(
                 self._connection.Error
-            ):  # the transaction has failed or ended: the branch says which
+            ):  # the transaction has failed or finished, and the branch reports which
                 self._execute("CLOSE coordlib_guard")
         else:
             yield
@@ -176,7 +183,10 @@ class DatabaseView:
         self._execute(f"INSERT INTO coordlib_projections VALUES ('{name}', 0, 0)")
 
     def _rows(self) -> dict[int, Mark]:
-        """The parts of the mark, by shard. Those after the first have the name "<name>@<index>"."""
+        """
+        Return the parts of the mark, keyed by shard index. The rows of shards after the first are named
+        "<name>@<index>".
+        """
         found = {}
         for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
             key, position, is_live = row.values() if isinstance(row, Mapping) else row
@@ -186,11 +196,11 @@ class DatabaseView:
         return found
 
     def _read_rows(self) -> dict[int, Mark] | None:
-        """None: there is no such table yet."""
+        """Read the parts of the mark in a new transaction. Return None if the table does not exist yet."""
         try:
             with self._transaction():
                 return self._rows()
-        except Exception as error:  # of the driver
+        except Exception as error:  # raised by the driver
             if _is_table_missing(error):
                 return None
             raise
@@ -219,8 +229,9 @@ class DatabaseView:
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: object) -> None:
         (old, new), *others = zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0)
         with self._transaction():
-            # This comes first, because it locks the row: nobody else changes the view before the commit.
-            if (old, before.is_live) == (new, after.is_live):  # MariaDB would count no row
+            # Update the mark first, because that locks its row and stops other processes from changing the view before
+            # the commit.
+            if (old, before.is_live) == (new, after.is_live):  # MariaDB would report that no row was updated
                 self._execute(
                     f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'"
                 )
@@ -243,5 +254,5 @@ class DatabaseView:
             raise overtaken(self._name)
 
     def close(self) -> None:
-        with suppress(Exception):  # of the driver: it is closed already
+        with suppress(Exception):  # the driver may raise if the connection is already closed
             self._connection.close()

@@ -1,6 +1,6 @@
 """
-Maps and counters on the caller's side. The members' side is `coordlib.machine.maps`.
+The client side of maps and counters. The members' side is in `coordlib.machine.maps`.
 
-Begin with `map`, whose `backends` send the requests, or buffer them in a transaction. `sequential` and `eventual` are the
-weaker levels of consistency. `watches` follows changes, and `batches` writes several keys under conditions.
+Start with `map`, whose `backends` either send requests or buffer them in a transaction. `sequential` and `eventual`
+implement the weaker consistency levels. `watches` follows changes, and `batches` writes several keys conditionally.
 """

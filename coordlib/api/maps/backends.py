@@ -1,7 +1,8 @@
 """
-Where a map sends its encoded keys and values: `ReplicatedMap` to the cluster, `TransactionMap` to the caller's transaction.
+The backends to which a map passes its encoded keys and values.
 
-Both have the methods of `MapBackend`. `map` has the handles.
+`ReplicatedMap` sends them to the cluster, and `TransactionMap` buffers them in the caller's transaction. Both implement
+`MapBackend`. The user-facing classes are in `map`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,10 @@ _KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 
 
 class KeyExpiry(NamedTuple):
-    """When a key expires: after some time, with the session of this process, or with whatever comes first."""
+    """
+    The expiry rule of a key: after `ttl_ms`, when this process's session expires, or whichever comes first if both are
+    set.
+    """
 
     ttl_ms: int | None
     with_session: bool
@@ -45,10 +49,12 @@ class KeyExpiry(NamedTuple):
 
 def encode_ttl(node: Node, seconds: float | None) -> int | None:
     """
-    A ttl in the cluster's elapsed time. It is longer by `drift_bound`, and by the rounding of clocks: so no key ends early.
+    Convert a ttl in seconds to milliseconds of the cluster's elapsed time.
+
+    The result includes a margin for `drift_bound` and clock rounding, so that a key never expires early.
 
     Raises:
-        ConfigError: It is no positive duration.
+        ConfigError: `seconds` is not a positive duration.
     """
     if seconds is None:
         return None
@@ -56,12 +62,12 @@ def encode_ttl(node: Node, seconds: float | None) -> int | None:
 
 
 def _decode_ttl(node: Node, ttl_ms: int) -> float:
-    """Convert back to seconds, without the margin that `encode_ttl` has added."""
+    """Convert `ttl_ms` back to seconds, removing the margin that `encode_ttl` added."""
     return max(0, ttl_ms - 2) * 100 // (100 + node.drift_percent) / 1000
 
 
 class MapReads(Protocol):
-    """The reading half of a `MapBackend`."""
+    """The read-only methods of a `MapBackend`."""
 
     def get_gen(self, key: bytes) -> OpGen[bytes | None]: ...
 
@@ -70,19 +76,22 @@ class MapReads(Protocol):
     def len_gen(self) -> OpGen[int]: ...
 
     def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
-        """The first keys of a range, in order."""
+        """Return up to `limit` keys in `span`, in sorted order."""
 
     def items_gen(
         self, span: Span = EVERYTHING, limit: int | None = None
     ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
-        """The first items of a range, in the order of the keys."""
+        """Return up to `limit` (key, value) pairs in `span`, in key order."""
 
 
 class MapBackend(MapReads, Protocol):
-    """A map of encoded keys and values. Changes return the revision, or 0 if there is none yet."""
+    """
+    The interface to a map of encoded keys and values. Writes return their revision, or 0 if they have only been
+    buffered.
+    """
 
     def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
-        """The values that writes of these keys would replace. They never come from a local copy."""
+        """Return the values that writing to `keys` would replace. They are never read from a local copy."""
 
     def put_gen(
         self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
@@ -92,38 +101,43 @@ class MapBackend(MapReads, Protocol):
         self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
     ) -> OpGen[int]:
         """
+        Create `key` and return the revision of the change.
+
         Raises:
-            KeyExists: The key is there already.
+            KeyExists: The key already exists.
         """
 
     def delete_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bool]:
-        """Whether the key was there."""
+        """Remove `key` and return True if it existed."""
 
     def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]: ...
 
     def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]: ...
 
     def setdefault_gen(self, key: bytes, value: bytes, ttl_ms: int | None) -> OpGen[bytes]:
-        """The value that is there afterwards."""
+        """Set `key` to `value` if it is missing, and return the value that the key has afterwards."""
 
     def update_gen(
         self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[int]: ...
 
     def clear_gen(self) -> OpGen[int]:
-        """The number of keys that were there."""
+        """Remove all keys and return how many there were."""
 
     def compare_and_set_gen(
         self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[bool]:
-        """Whether the value was the expected one. None is no value, on either side."""
+        """
+        Set `key` to `new` and return True if its value is `expected`. In either argument, None stands for a missing
+        key.
+        """
 
     def add_gen(self, key: bytes, amount: int, guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
-        """The new value. A key that has a ttl keeps it."""
+        """Add `amount` to the value of `key` and return the new value. An existing ttl is kept."""
 
 
 class ReplicatedMap:
-    """The cluster's own map: each method is one command or query."""
+    """The map backend used outside transactions. Its methods send commands and queries directly to the cluster."""
 
     def __init__(self, node: Node, name: bytes) -> None:
         self._node = node
@@ -142,7 +156,7 @@ class ReplicatedMap:
 
     def get_gen(self, key: bytes) -> OpGen[bytes | None]:
         (value,) = yield from self._query(Maps.get.encode(self.name, key))
-        return value  # type: ignore[no-any-return]  # as the machine replies
+        return value  # type: ignore[no-any-return]  # the state machine replies with this type
 
     def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
         values: list[bytes | None] = []
@@ -152,7 +166,7 @@ class ReplicatedMap:
         return values
 
     def get_versioned_gen(self, key: bytes) -> OpGen[list[Any]]:
-        """Value, create revision, mod revision, version, revision of the map."""
+        """Return the key's value, create revision, mod revision and version, followed by the revision of the map."""
         return self._query(Maps.get_versioned.encode(self.name, key))
 
     def ttl_gen(self, key: bytes, expected: bytes | None = None) -> OpGen[tuple[bool, float | None]]:
@@ -202,7 +216,7 @@ class ReplicatedMap:
 
     def pop_gen(self, key: bytes, guard: EncodedGuard) -> OpGen[bytes | None]:
         value, _ = yield from self._command(Maps.pop.encode_guarded(guard, self.name, key))
-        return value  # type: ignore[no-any-return]  # as the machine replies
+        return value  # type: ignore[no-any-return]  # the state machine replies with this type
 
     def popitem_gen(self) -> OpGen[tuple[bytes, bytes] | None]:
         key, value, _ = yield from self._command(Maps.popitem.encode(self.name))
@@ -234,7 +248,7 @@ class ReplicatedMap:
     def put_expiring_gen(
         self, key: bytes, value: bytes, expiry: KeyExpiry, guard: EncodedGuard, *, is_new: bool
     ) -> OpGen[int]:
-        """Set a key with a ttl, or an ephemeral key. With `is_new` it must not be there, see `insert_gen`."""
+        """Set a key that has a ttl or is ephemeral. If `is_new` is true, raise KeyExists if the key already exists."""
         body = Maps.put_expiring.encode_guarded(guard, self.name, key, value, *expiry, is_new)
         (revision,) = yield from self._command(body)
         return int(revision)
@@ -242,10 +256,11 @@ class ReplicatedMap:
 
 class LocalMap(ReplicatedMap):
     """
-    The map as this process has it. Reads need no cluster, and writes end when their effect can be read here.
+    A map backend that reads from this process's copy. Writes return only when their effect is visible in that copy.
 
     Attributes:
-        maps: For threads that read a single key themselves: see `Maps.peek`. None before the first query.
+        maps: The local state, from which other threads can read single keys with `Maps.peek`. None before the first
+            query.
     """
 
     def __init__(self, node: Node, name: bytes) -> None:
@@ -256,7 +271,10 @@ class LocalMap(ReplicatedMap):
 
     @property
     def fresh_ms(self) -> int | None:
-        """As `Node.fresh_ms`. After the first query it is known."""
+        """
+        The time at which the local copy was last known to be up to date (see `Node.fresh_ms`), or None before the first
+        query.
+        """
         fresh_ms = self.node.fresh_ms
         if (
             fresh_ms is None and self.maps is not None and self.maps is self.node.maps
@@ -267,7 +285,7 @@ class LocalMap(ReplicatedMap):
     def _query(self, body: bytes) -> OpGen[list[Any]]:
         node, revision, asked_ms = self.node, 0, None
         if self.fresh_ms is None:
-            # This process has just started. The member that it asks may be behind.
+            # This process has only just started, and the member that serves its copy may be lagging.
             asked_ms = node.clock()
             _, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
         reply = yield from ask_gen(node, RequestKind.COPY_QUERY, body, revision)
@@ -289,10 +307,10 @@ class LocalMap(ReplicatedMap):
 
 def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
     """
-    Wait until this process can read a map at this revision or a later one. That takes no time if it can already.
+    Wait until this process's copy of the map has reached `revision`. Return immediately if it already has.
 
     Raises:
-        CommitTimeout: It cannot, within the request timeout.
+        CommitTimeout: The copy did not catch up within the request timeout.
     """
     try:
         context = node.maps.context
@@ -309,23 +327,24 @@ def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
 
 def reach_writes_gen(node: Node, names: Iterable[bytes], revision: int) -> OpGen[None]:
     """
-    Let the sequential reads of this process see its writes to these maps. It waits if the process has a copy of one.
+    Make this process's writes at `revision` visible to its sequential reads, waiting if it has a copy of any of the
+    maps.
 
     Raises:
-        CommitTimeout: As `reach_gen`.
+        CommitTimeout: The copy did not catch up within the request timeout.
     """
     try:
         maps = node.maps
     except ClusterClosed:
         return  # after a restart, the first read catches up with the cluster
-    if revision > maps.written:  # without a call before the assignment, where another thread could come
+    if revision > maps.written:  # no call between the test and the assignment, so no thread switch
         maps.written = revision
     if copied := maps.wanted.intersection(names):
         yield from reach_gen(node, min(copied), revision)
 
 
 class PastMapReads:
-    """The cluster's own map as it was at a revision."""
+    """A read-only backend that queries the cluster for the state of a map at a fixed revision."""
 
     def __init__(self, node: Node, name: bytes, revision: int) -> None:
         self._ask = ReplicatedMap(node, name)._query
@@ -359,7 +378,10 @@ class PastMapReads:
 
 
 class TransactionMap:
-    """A map inside a transaction: reads at its revision, and keeps writes until it commits."""
+    """
+    The map backend used inside a transaction. It reads at the transaction's revision and buffers writes until the
+    commit.
+    """
 
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
         self._buffer = buffer
@@ -423,7 +445,7 @@ class TransactionMap:
         for key, value in items.items():
             self._buffer.put(self._name, key, value, guard, ttl_ms)
         return 0
-        yield  # never reached: it makes this function a generator, like the others
+        yield  # unreachable, but makes this function a generator
 
     def clear_gen(self) -> OpGen[int]:
         keys = yield from self._buffer.scan_gen(self._name)

@@ -1,4 +1,5 @@
-"""Compare, then write: many keys of many maps in one log entry, all or nothing.
+"""
+Conditional batches, which compare and write keys of several maps atomically in a single log entry.
 
 ::
 
@@ -9,8 +10,8 @@
         .commit()
     )
 
-Code that must read values before it can decide uses a transaction instead (`api.transactions`), which makes the same log
-entry.
+Code that has to read values before deciding what to write should use a transaction (`api.transactions`), which produces
+the same kind of log entry.
 """
 
 from __future__ import annotations
@@ -35,13 +36,19 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["AsyncBatch", "Batch", "BatchResult", "Delete", "Equals", "Put", "Unchanged"]
 
 
-_IN_TRANSACTION: Final = "in a transaction, use the maps themselves: the commit is one log entry, too"
+_IN_TRANSACTION: Final = (
+    "a batch cannot be used in a transaction: use the maps themselves, because the commit is already atomic"
+)
 
 _Stored: TypeAlias = dict[bytes, dict[bytes, bytes | None]]  # values by map and key
 
 
 class Equals(NamedTuple):
-    """A condition: the key has this value, compared as by `Map.compare_and_set`. `coordlib.ABSENT`: it is not there."""
+    """
+    A batch condition that holds if `key` has the given value.
+
+    Values are compared as in `Map.compare_and_set`. Pass `coordlib.ABSENT` to require that the key does not exist.
+    """
 
     map: Map | AsyncMap
     key: Any
@@ -49,7 +56,11 @@ class Equals(NamedTuple):
 
 
 class Unchanged(NamedTuple):
-    """A condition: the key was last changed at this revision (`VersionedValue.mod_revision`). 0: it is not there."""
+    """
+    A batch condition that holds if `key` was last modified at `revision` (see `VersionedValue.mod_revision`).
+
+    Pass a revision of 0 to require that the key does not exist.
+    """
 
     map: Map | AsyncMap
     key: Any
@@ -57,7 +68,7 @@ class Unchanged(NamedTuple):
 
 
 class Put(NamedTuple):
-    """A write: the key has this value afterwards. For `ttl`, see `Map.put`."""
+    """A batch write that sets `key` to `value`. See `Map.put` for `ttl`."""
 
     map: Map | AsyncMap
     key: Any
@@ -66,7 +77,7 @@ class Put(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """A write: the key is not there afterwards, whether it was or not."""
+    """A batch write that removes `key` if it exists."""
 
     map: Map | AsyncMap
     key: Any
@@ -74,12 +85,14 @@ class Delete(NamedTuple):
 
 class BatchResult(NamedTuple):
     """
-    The result of a batch. True if all conditions held.
+    The result of committing a batch. It is truthy if all the conditions held.
 
     Attributes:
-        succeeded: Whether all conditions held. If so, `then` was written, else `otherwise`.
-        revision: Of the writes. If there was nothing to write: a revision at which this was the result.
-        failed: The place of the first condition that did not hold, from 0; None if all did.
+        succeeded: True if all the conditions held and the `then` writes were applied, or False if the `otherwise`
+            writes were.
+        revision: The revision of the writes or, if there was nothing to write, a revision at which this result was
+            valid.
+        failed: The zero-based index of the first condition that failed, or None if they all held.
     """
 
     succeeded: bool
@@ -91,14 +104,14 @@ class BatchResult(NamedTuple):
 
 
 class _Step(NamedTuple):
-    """A condition or a write, encoded. If it has a value of a map with a `value_type`, then `typed` is this map."""
+    """An encoded condition or write. If it carries a value for a map with a `value_type`, `typed` is that map."""
 
     part: commands.Part
     typed: Map | AsyncMap | None = None
 
 
 class _BatchBase:
-    """What `Batch` and `AsyncBatch` share. Immutable: each method returns a new batch."""
+    """The base class of `Batch` and `AsyncBatch`. Batches are immutable, so each builder method returns a new batch."""
 
     def __init__(self, node: Node, conditions: tuple[Any, ...] = ()) -> None:
         self._node = node
@@ -124,26 +137,27 @@ class _BatchBase:
 
     def then(self, *writes: Put | Delete) -> Self:
         """
-        Add writes that are made if all conditions hold. The last write of a key counts.
+        Return a batch that also applies `writes` if all the conditions hold. If a key is written twice, the last write
+        wins.
 
         Raises:
-            UsageError: A map of another cluster's handle, or a key or value that cannot be stored.
+            UsageError: A map belongs to a different cluster object, or a key or value cannot be stored.
         """
         return self._with(_then=self._then + tuple(map(self._write, writes)), _node=self._shard_with(writes))
 
     def otherwise(self, *writes: Put | Delete) -> Self:
-        """Add writes that are made if a condition does not hold. Raises as `then` does."""
+        """Return a batch that also applies `writes` if any condition fails. See `then` for possible errors."""
         otherwise = self._otherwise + tuple(map(self._write, writes))
         return self._with(_otherwise=otherwise, _node=self._shard_with(writes))
 
     def guard(self, grant: Guard) -> Self:
-        """Add a guard: the commit raises StaleGrant unless the grant is still valid."""
+        """Return a batch whose commit raises StaleGrant unless `grant` still holds its lock."""
         node, key, token = fence_of(grant, self._node)
         return self._with(_guards=(*self._guards, (key, token)), _node=together(self._node, node))
 
     def _place(self, item: Any) -> tuple[bytes, bytes]:
         if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
-            raise UsageError(f"a batch takes maps of its own cluster handle; got {item.map!r}")
+            raise UsageError(f"a batch only accepts maps of its own cluster object; got {item.map!r}")
         if item.map._within is not None:
             raise UsageError(_IN_TRANSACTION)
         return item.map._replicated.name, encode_key(item.key)
@@ -157,9 +171,9 @@ class _BatchBase:
             return _Step(part, item.map if item.map._is_typed else None)
         if isinstance(item, Unchanged):
             if type(item.revision) is not int or item.revision < 0:
-                raise UsageError(f"a revision is a number from 0; got {item.revision!r}")
+                raise UsageError(f"a revision must be a non-negative integer; got {item.revision!r}")
             return _Step(Maps.key_is_at.part(*self._place(item), item.revision))
-        raise UsageError(f"a condition is an Equals or an Unchanged; got {item!r}")
+        raise UsageError(f"a condition must be an Equals or an Unchanged; got {item!r}")
 
     def _write(self, item: Any) -> _Step:
         if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
@@ -169,10 +183,10 @@ class _BatchBase:
                 *self._place(item), item.map._encode(item.value), encode_ttl(self._node, item.ttl)
             )
             return _Step(part, item.map if item.map._has_classes else None)
-        raise UsageError(f"a write is a Put or a Delete; got {item!r}")
+        raise UsageError(f"a write must be a Put or a Delete; got {item!r}")
 
     def _stored_gen(self) -> OpGen[_Stored]:
-        """Read the typed values once, so that a condition and a write of one key see the same one."""
+        """Read each stored value of a typed map once, so that a condition and a write on the same key use the same value."""
         wanted: dict[bytes, dict[bytes, None]] = {}
         for (_, name, key, *_), typed in (*self._conditions, *self._then, *self._otherwise):
             if typed is not None:
@@ -205,11 +219,14 @@ class _BatchBase:
         if reason == "lock-lost":
             raise StaleGrant("a lock that guards the batch is no longer held; nothing was written")
         invariant(reason == "quota", "a batch was refused for %r", reason)
-        raise QuotaExceeded("it would exceed a replicated limit; nothing was written")
+        raise QuotaExceeded("the batch would exceed a replicated limit; nothing was written")
 
 
 def _as_stored(condition: _Step, stored: _Stored) -> commands.Part:
-    """Expect the stored bytes, if another version of the class has written the expected value."""
+    """
+    Return the condition to send, using the stored bytes if they are another class version's encoding of the expected
+    value.
+    """
     if condition.typed is None:
         return condition.part
     number, name, key, value = condition.part
@@ -230,33 +247,43 @@ def _result(failed: int, revision: int) -> BatchResult:
 
 class Batch(_BatchBase):
     """
-    Conditions and writes that are executed as one. Made by `Cluster.compare`; immutable.
+    An immutable set of conditions and writes that is executed atomically.
+
+    Create a batch with `Cluster.compare`::
+
+        stock = cluster.map("stock")
+        batch = cluster.compare(Equals(stock, "sku-1", 3)).then(Put(stock, "sku-1", 2))
+        if not batch.commit():
+            print("the stock has changed")
 
     .. versionadded:: 0.1
     """
 
     def commit(self) -> BatchResult:
         """
-        Execute it: one log entry, or none if there is nothing to write. A batch can be committed several times.
+        Evaluate the conditions and apply the corresponding writes atomically.
+
+        This takes one log entry, or none if there is nothing to write. The same batch can be committed more than once.
 
         Raises:
-            StaleGrant: A guard did not hold; nothing was written.
-            QuotaExceeded: A replicated limit would be exceeded; nothing was written.
+            StaleGrant: A guard no longer holds its lock. Nothing was written.
+            QuotaExceeded: A replicated limit would be exceeded. Nothing was written.
             NoQuorum, Overloaded: Nothing happened.
-            CommitTimeout, LeadershipLost: All of it may have happened, or still may. Or it has, and a sequential map of this
-                process cannot show it yet.
-            UsageError: Within a transaction of the same handle.
+            CommitTimeout, LeadershipLost: The whole batch may have been applied, or may still be. CommitTimeout is also
+                raised if the batch was applied but is not yet visible in one of this process's sequential maps.
+            UsageError: The method was called inside a transaction on the same cluster object.
         """
         return self._node.run(self._commit_gen())
 
 
 class AsyncBatch(_BatchBase):
     """
-    `Batch` for tasks. A cancelled commit may still take effect, as after a CommitTimeout.
+    The asyncio version of `Batch`. A cancelled commit may still take effect, just like a commit that raised
+    CommitTimeout.
 
     .. versionadded:: 0.1
     """
 
     async def commit(self) -> BatchResult:
-        """See `Batch.commit`."""
+        """Evaluate the conditions and apply the corresponding writes atomically. See `Batch.commit`."""
         return await self._node.arun(self._commit_gen())

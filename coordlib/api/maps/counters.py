@@ -1,4 +1,4 @@
-"""Replicated counters. They are built like maps: a handle asks one of two backends, the cluster or a transaction."""
+"""Replicated counters. Like a map, a counter delegates to one of two backends: the cluster or the current transaction."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ __all__ = ["AsyncCounter", "Counter"]
 
 
 class CounterBackend(Protocol):
-    """A counter, as handles use it."""
+    """The interface through which `Counter` and `AsyncCounter` read and change a counter."""
 
     def value_gen(self) -> OpGen[int]: ...
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
-        """The new value, if it is known already."""
+        """Add `amount` and return the new value, or None if the value will not be known until the transaction commits."""
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]: ...
 
 
 class ReplicatedCounter:
-    """The cluster's own counter: each method is one command or query."""
+    """The counter backend used outside transactions. Each method sends one command or query to the cluster."""
 
     def __init__(self, node: Node, name: bytes) -> None:
         self._node = node
@@ -53,7 +53,10 @@ class ReplicatedCounter:
 
 
 class TransactionCounter:
-    """A counter inside a transaction: reads at its revision, and keeps one write until it commits."""
+    """
+    The counter backend used inside a transaction. It reads at the transaction's revision and buffers writes until the
+    commit.
+    """
 
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
         self._buffer = buffer
@@ -78,16 +81,16 @@ class TransactionCounter:
         _check(before + amount)
         self._buffer.write(self._question, (write, name, before + amount), guard)
         return None
-        yield  # never reached: it makes this function a generator, like the others
+        yield  # unreachable, but makes this function a generator
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]:
         self._buffer.write(self._question, Counters.replace.part(self._name, value), guard)
         return
-        yield  # never reached: it makes this function a generator, like the others
+        yield  # unreachable, but makes this function a generator
 
 
 class _CounterBase:
-    """What `Counter` and `AsyncCounter` share."""
+    """The base class of `Counter` and `AsyncCounter`."""
 
     def __init__(self, node: Node, name: str, *, within: WriteBuffer | None = None) -> None:
         self.name = plain_name(name)
@@ -119,60 +122,69 @@ class _CounterBase:
 
 def _check(value: Any) -> None:
     if type(value) is not int or not -(1 << 63) <= value < 1 << 63:
-        raise UsageError(f"a counter has signed 64-bit integers; got {value!r}")
+        raise UsageError(f"a counter only accepts signed 64-bit integers; got {value!r}")
 
 
 class Counter(_CounterBase):
     """
-    A signed 64-bit integer that all processes share. A counter that nobody has changed is 0.
+    A signed 64-bit integer that is shared by all processes in the cluster, and starts at 0.
 
-    Every method may raise NoQuorum and Overloaded: nothing happened. A change may raise CommitTimeout and LeadershipLost:
-    it may have happened, or still may.
+    Create a counter with `Cluster.counter`::
 
-    In a transaction of the same handle (see `Cluster.transaction`) `add` and `set` wait for the commit. Transactions that
-    only add to a counter do not conflict with each other.
+        visits = cluster.counter("visits")
+        visits.add()
+        print(visits.value())
+
+    Any method may raise NoQuorum or Overloaded, in which case nothing happened. A change may also raise CommitTimeout
+    or LeadershipLost, in which case it may have taken effect or may still do so.
+
+    Inside a transaction on the same cluster object (see `Cluster.transaction`), `add` and `set` are deferred until the
+    commit. Transactions that only add to a counter do not conflict with each other.
 
     .. versionadded:: 0.1
     """
 
     def value(self) -> int:
-        """The present value. In a transaction, the value at its revision, with its own changes."""
+        """Return the current value. Inside a transaction, return the value at its revision, including its own changes."""
         return self._node.run(self._value_gen())
 
     def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
         """
-        Add to the counter, and return the new value. In a transaction, return None: the value is not known before the commit.
+        Add `amount` to the counter and return the new value.
+
+        Inside a transaction, this returns None because the value is not known until the commit.
 
         Args:
-            amount: May be negative.
-            guard: A grant. The change is refused unless the lock is still held by it.
+            amount: The number to add, which may be negative.
+            guard: The grant of a lock. The change is refused unless this grant still holds the lock.
 
         Raises:
-            StaleGrant: The guard did not hold; nothing was changed.
-            QuotaExceeded: The value would have more than 64 bits, or there are too many counters; nothing was changed.
+            StaleGrant: The guard no longer holds its lock. Nothing was changed.
+            QuotaExceeded: The value would not fit in 64 bits, or there are too many counters. Nothing was changed.
         """
         return self._node.run(self._add_gen(amount, guard))
 
     def set(self, value: int, *, guard: Guard | None = None) -> None:
-        """Set the counter. Raises as `add` does."""
+        """Set the counter to `value`. See `add` for `guard` and possible errors."""
         self._node.run(self._set_gen(value, guard))
 
 
 class AsyncCounter(_CounterBase):
     """
-    `Counter` for tasks. A cancelled change may still happen, as after a CommitTimeout.
+    The asyncio version of `Counter`. A cancelled change may still take effect, just like a change that raised
+    CommitTimeout.
 
     .. versionadded:: 0.1
     """
 
     async def value(self) -> int:
-        """See `Counter.value`."""
+        """Return the current value. See `Counter.value`."""
         return await self._node.arun(self._value_gen())
 
     async def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
-        """See `Counter.add`."""
+        """Add `amount` to the counter and return the new value. See `Counter.add`."""
         return await self._node.arun(self._add_gen(amount, guard))
 
     async def set(self, value: int, *, guard: Guard | None = None) -> None:
-        """See `Counter.set`."""
+        """Set the counter to `value`. See `Counter.set`."""
         await self._node.arun(self._set_gen(value, guard))

@@ -1,7 +1,8 @@
 """
-Eventual maps: written and read in this process, without the cluster, and the same everywhere soon after.
+Eventually consistent maps, which are read and written locally and converge across processes shortly afterwards.
 
-Nothing here waits for another node, except `flush`. So threads and tasks use the same methods. See docs/guide/consistency.md.
+Apart from `flush` and the first use of a map, nothing here waits for another node, so threads and tasks use the same
+methods. See docs/guide/consistency.md.
 """
 
 from __future__ import annotations
@@ -55,11 +56,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("coordlib")
 
 FIRST_READ_MS: Final = 1000
-"""The first use of a map goes on without its contents if no key has arrived for so long."""
+"""How long the first use of a map waits for more keys to arrive before it continues with incomplete contents."""
 
 
 def _replica_of(node: Node) -> Replica:
-    """Raises if the node is closed or has stopped: its replica then neither hears nor sends a change."""
+    """
+    Return the node's replica. Raise if the node is closed or has failed, because its replica no longer exchanges
+    changes.
+    """
     driver = node.driver
     if driver.fatal is not None:
         raise driver.fatal.with_traceback(None)
@@ -67,7 +71,7 @@ def _replica_of(node: Node) -> Replica:
 
 
 class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
-    """What `EventualMap` and `AsyncEventualMap` share: everything that does not wait."""
+    """The base class of `EventualMap` and `AsyncEventualMap`, which contains all the non-blocking methods."""
 
     def __init__(
         self,
@@ -78,7 +82,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         value_type: type[V] | None = None,
     ) -> None:
         super().__init__(name, codec, value_type)
-        encode_name(name, "map")  # raises if it cannot be one
+        encode_name(name, "map")  # raises if the name is invalid
         self._node = node
         self._resolve = resolve or LastWriterWins.name
         self._strategy = STRATEGIES[strategy_number(self._resolve)]
@@ -89,16 +93,18 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _open(self) -> tuple[Replica, Contents]:
         """
-        The replica of this process, and the map in it. The first use of a map waits until it was read from a member.
+        Return this process's replica and the contents of this map. On first use, wait for a member to send the
+        contents.
 
         Raises:
-            UsageError: In a transaction; or the map is known with another strategy.
-            ForkedError, ClusterClosed, FatalError: The node cannot be used any more.
+            UsageError: A transaction is active, or the map already exists with a different strategy.
+            ForkedError, ClusterClosed, FatalError: The node can no longer be used.
         """
         if current_buffer(self._node) is not None:
             raise UsageError(
-                f"the eventual map {self.name!r} cannot be used in a transaction, which could not undo or repeat that: use it "
-                "before or after, or a map without consistency='eventual'"
+                f"the eventual map {self.name!r} cannot be used in a transaction, because its operations "
+                "cannot be undone or repeated: use it before or after the transaction, or use a map "
+                "without consistency='eventual'"
             )
         replica, opened = _replica_of(self._node), self._opened
         if opened is None or opened[0] is not replica:  # the first use in this runtime
@@ -111,7 +117,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return opened
 
     def _first_read_gen(self, contents: Contents) -> OpGen[None]:
-        """Wait while the keys of the map arrive, at most for about the request timeout."""
+        """Wait for the map's initial contents for as long as keys keep arriving, up to roughly the request timeout."""
         node, count = self._node, -1
         deadline_ms = node.clock() + node.request_timeout_ms
         while count < len(contents.entries) and node.clock() < deadline_ms:
@@ -119,7 +125,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             with suppress(CommitTimeout):
                 return (yield from self._wait_gen(0, node.clock() + FIRST_READ_MS))
         log.warning(
-            "the eventual map %r is used before all of its keys have arrived; the others come later",
+            "the eventual map %r is being used before all of its keys have arrived; the remaining keys "
+            "will appear later",
             self.name,
             extra={"event": "eventual.incomplete", "map": self.name},
         )
@@ -143,12 +150,15 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return self._value(key, state)
 
     def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
-        """The value, or `default`."""
+        """Return the value of `key`, or `default` if the key does not exist."""
         state = self._open()[1].live(encode_key(key))
         return default if state is None else self._value(key, state)
 
     def ttl(self, key: K) -> float | None:
-        """Return the number of seconds until a key expires in this process, or None if it has no ttl. Raises `KeyMissing`."""
+        """
+        Return the seconds until `key` expires in this process, or None if it has no ttl. Raise `KeyMissing` if it is
+        absent.
+        """
         replica, contents = self._open()
         state = contents.live(encode_key(key))
         if state is None:
@@ -163,7 +173,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return self._open()[1].count
 
     def __iter__(self) -> Iterator[K]:
-        """The keys as they are now, in their order."""
+        """Iterate over a snapshot of the keys in sorted order."""
         return iter(self.keys())
 
     def _states(self, **wanted: Unpack[KeyRange[K]]) -> Iterator[tuple[K, bytes]]:
@@ -175,22 +185,22 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
         """
-        The whole map as a dict in the order of the keys.
+        Return the contents of the map as a dict in key order.
 
-        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.types.KeyRange`.
+        Pass `prefix=`, `start=`, `stop=` or `limit=` to select a range of keys. See `coordlib.types.KeyRange`.
         """
         return {key: self._value(key, state) for key, state in self._states(**wanted)}
 
     def items(self, **wanted: Unpack[KeyRange[K]]) -> ItemsView[K, V]:
-        """The items of `snapshot`: they do not follow the map."""
+        """Return the items of a `snapshot`. The view does not reflect later changes to the map."""
         return self.snapshot(**wanted).items()
 
     def values(self, **wanted: Unpack[KeyRange[K]]) -> ValuesView[V]:
-        """The values of `snapshot`: they do not follow the map."""
+        """Return the values of a `snapshot`. The view does not reflect later changes to the map."""
         return self.snapshot(**wanted).values()
 
     def keys(self, **wanted: Unpack[KeyRange[K]]) -> KeysView[K]:
-        """The keys of `snapshot`: they do not follow the map."""
+        """Return the keys of a `snapshot`. The view does not reflect later changes to the map."""
         return {key: None for key, _ in self._states(**wanted)}.keys()
 
     # -- writing
@@ -207,15 +217,15 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def put(self, key: K, value: V, *, ttl: float | None = None) -> None:
         """
-        Set a key. Returns at once; the others hear of it as soon as they can be reached.
+        Set `key` to `value` and return immediately. Other processes receive the change as soon as they are reachable.
 
         Args:
-            ttl: The value disappears everywhere after so many seconds, unless it is put again. At most a day, and only with
-                last-writer-wins.
+            ttl: The number of seconds after which the value expires in every process, unless it is written again. The
+                maximum is one day, and only last-writer-wins maps support it.
 
         Raises:
-            QuotaExceeded: The eventual maps need too much memory. Deletions still work.
-            UsageError: The value cannot be stored, or this is a counter.
+            QuotaExceeded: The eventual maps have reached their memory limit. Keys can still be deleted.
+            UsageError: The value cannot be stored, or the map holds counters.
         """
         strategy = self._strategy
         ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")
@@ -231,12 +241,14 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             )
         if not isinstance(strategy, Causal):
             raise UsageError(
-                "a counter is not set, because adds of others would be lost: use add(key, amount)"
+                "a counter cannot be set, because additions by other processes would be lost: use "
+                "add(key, amount)"
             )
         if strategy.keeps_all:
             if not isinstance(value, list | tuple | set | frozenset):
                 raise UsageError(
-                    f"a value of map {self.name!r} is a list, because it keeps several; got {value!r:.50}"
+                    f"a value of map {self.name!r} must be a list, because the map keeps several values "
+                    f"per key; got {value!r:.50}"
                 )
             values = [self._encode(each) for each in value]
             if self._has_classes and (stored := self._stored(key, strategy)):
@@ -247,11 +259,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         elif type(value) in (int, float, str):
             values = [self._encode(value)]
         else:
-            raise UsageError(f"{self._resolve} compares int, float and str; got {value!r:.50}")
+            raise UsageError(f"{self._resolve} only compares int, float and str; got {value!r:.50}")
         self._write(key, lambda state, stamp: strategy.put(state, values, stamp))
 
     def setdefault(self, key: K, default: Any = None, *, ttl: float | None = None) -> V:
-        """Return the value. A missing key is set to `default` first, with the `ttl`: see `put`."""
+        """Return the value of `key`, setting it to `default` first if it is missing. See `put` for `ttl`."""
         try:
             return self[key]
         except KeyError:
@@ -259,16 +271,16 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             return cast(V, default)
 
     def update(self, other: Any = NOT_GIVEN, /, *, ttl: float | None = NOT_GIVEN, **pairs: Any) -> None:
-        """`put` one key after the other. For the arguments, see `Map.update`."""
+        """Set several keys by calling `put` for each of them in turn. See `Map.update` for the arguments."""
         for key, value in updated_items(other, pairs, ttl):
             self.put(key, value, ttl=None if ttl is NOT_GIVEN else ttl)
 
     def add(self, key: K, value: Any = 1) -> None:
-        """Add an amount to a counter, or an element to a set."""
+        """Add `value` to the counter stored at `key` or, if the map holds sets, add it as an element of the set."""
         strategy = self._strategy
         if isinstance(strategy, CounterStrategy):
             if type(value) is not int:
-                raise UsageError(f"a counter counts integers; got {value!r:.50}")
+                raise UsageError(f"a counter only accepts integers; got {value!r:.50}")
             self._write(key, lambda state, stamp: strategy.add(state, value, stamp))
         else:
             elements = self._set("add")
@@ -276,7 +288,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             self._write(key, lambda state, stamp: elements.add(state, data, stamp))
 
     def discard(self, key: K, value: Any) -> None:
-        """Remove an element from a set, if it is there."""
+        """Remove `value` from the set stored at `key`, if it is present."""
         elements = self._set("discard")
         forms = self._forms(key, value, elements)
         self._write(key, lambda state, _: reduce(elements.discard, forms, state))
@@ -286,7 +298,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return [] if state is None else strategy.values(state)
 
     def _forms(self, key: K, element: Any, strategy: Causal) -> list[bytes]:
-        """An element as the set has it: each version of its class encodes it differently. A new one has one form."""
+        """
+        Return every stored encoding of `element` in the set at `key`, or its current encoding if it is not in the set.
+
+        There can be several encodings, because each version of the element's class encodes it differently.
+        """
         data = self._encode(element)
         stored = self._stored(key, strategy) if self._has_classes else []
         return [each for each in stored if self._is_equal(each, data)] or [data]
@@ -298,11 +314,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return strategy
 
     def delete(self, key: K) -> bool:
-        """Remove a key. Returns whether it was there."""
+        """Remove `key` and return True if it existed."""
         return self._remove(key) is not None
 
     def _remove(self, key: K) -> bytes | None:
-        """Returns the state that was there."""
+        """Remove `key` and return its previous encoded state, or None if it did not exist."""
         strategy = self._strategy
 
         def remove(state: bytes, stamp: Stamp) -> bytes:
@@ -316,7 +332,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             raise self._missing(key)
 
     def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN) -> V | DefaultOrNothing:
-        """Remove a key and return its value."""
+        """Remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
         state = self._remove(key)
         if state is not None:
             return self._value(key, state)
@@ -325,7 +341,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return default
 
     def clear(self) -> None:
-        """Remove all keys that are there now."""
+        """Remove all the keys that are currently in this process's copy of the map."""
         for key in self:
             self.delete(key)
 
@@ -335,22 +351,25 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return self._wait_gen(self._open()[0].written, deadline_ms)
 
     def _wait_gen(self, written: int, deadline_ms: int) -> OpGen[None]:
-        """Wait until the write of this number is safe, and a client has read all of its maps."""
+        """
+        Wait until the writes up to sequence number `written` are durable and, on a client, all open maps have been
+        loaded.
+        """
         yield Request(RequestKind.FLUSH, b"", deadline_ms, sequence=written)
 
 
 # --- watches ----------------------------------------------------------------------------------------------
 
 LOOK_MS: Final = 1000
-"""A watch looks so often whether its cluster was closed."""
+"""The interval at which a watch checks whether its cluster has been closed."""
 
 
 class _Following(_WatchBase[K, V]):
-    """What a watch does here: it looks at the replica of this process."""
+    """The base class for watches of eventual maps, which follow this process's replica instead of querying the cluster."""
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None) -> None:
         if key is not NOT_GIVEN and prefix is not None:
-            raise UsageError("a watch has a key or a prefix, not both")
+            raise UsageError("watch() accepts a key or a prefix, not both")
         self._node, self._name = map._node, map.name
         self._map, self._decode = map, map._value
         span = EVERYTHING
@@ -368,7 +387,10 @@ class _Following(_WatchBase[K, V]):
         replica.watch(contents, self._watcher)
 
     def resume(self) -> None:
-        """A new replica begins empty. So the callback gets every key once more."""
+        """
+        Resume the callbacks. If the replica has been replaced, it starts empty, so the callback receives every key
+        again.
+        """
         replica = self._node.driver.replica
         if replica is not self._replica:
             self._follow(replica, replica.open(self._name, self._map._resolve))
@@ -376,7 +398,7 @@ class _Following(_WatchBase[K, V]):
 
     @property
     def revision(self) -> Revision:
-        """0: eventual maps have no revisions."""
+        """The watch's revision, which is always 0 because eventual maps have no revisions."""
         return Revision(0)
 
     def close(self) -> None:
@@ -393,7 +415,7 @@ class _Following(_WatchBase[K, V]):
         return self._watcher.taken
 
     def _note_told(self, change: Change[K, V]) -> None:
-        """It has no history to lose."""
+        """Do nothing, because watches of eventual maps never reload and need not track the keys that they have reported."""
 
     def _wait_gen(self) -> OpGen[None]:
         node, replica, watcher = self._node, self._replica, self._watcher
@@ -410,7 +432,8 @@ class _Following(_WatchBase[K, V]):
         while not watcher.taken and not self._is_closed:
             if _replica_of(node) is not replica:
                 raise ForkedError(
-                    "this watch began before a fork or a restart, and hears of nothing: begin a new one"
+                    "this watch was started before a fork or a restart and no longer receives changes: "
+                    "start a new one"
                 )
             with suppress(NoQuorum):  # nothing has changed yet
                 yield Join(look, node.clock() + LOOK_MS)
@@ -439,33 +462,42 @@ class _AsyncEventualWatch(_Following[K, V], AsyncWatch[K, V]):
 
 class EventualMap(_EventualMapBase[K, V]):
     """
-    A dict that stays available in every partition: `cluster.map("presence", consistency="eventual")`.
+    A dict that stays available during any network partition, and whose copies converge afterwards.
 
-    Reads and writes use this process's copy, and wait for nobody. When processes can reach each other, their copies become
-    equal. If two write the same key at the same time, `resolve=` says what happens: see docs/guide/consistency.md.
-    With "keep-all" and "set" a value is a list, with "counter" an integer.
+    Create one with `Cluster.map`::
 
-    A write is safe when it is on the disk of a member (or in etcd, if the log is there). That takes a moment, and
-    `flush` waits for it. `close()` waits until one member has it, for at most a second if it cannot reach a member.
+        presence = cluster.map("presence", consistency="eventual")
+        presence.put("ada", "online", ttl=30)
+        print(presence.get("ada"))
 
-    The first use of a map gets the present contents from a member. If no key arrives for a second, or after
-    `request_timeout`, it logs a warning and goes on with what it has. The rest comes later.
+    Reads and writes use this process's copy and do not wait for other processes. The copies converge whenever the
+    processes can reach each other. `resolve=` determines the outcome of concurrent writes to the same key (see
+    docs/guide/consistency.md). Values are lists with "keep-all" and "set", and integers with "counter".
+
+    A write becomes durable shortly after it returns, when it reaches a member's disk (or etcd, if the log is stored
+    there). Call `flush` to wait for that. `close()` waits until one member has the write, but for at most a second if
+    no member is reachable.
+
+    The first use of a map fetches the current contents from a member. If no key arrives for a second, or
+    `request_timeout` expires, the map logs a warning and continues with the keys that it has. The remaining keys arrive
+    later.
 
     .. versionadded:: 0.1
     """
 
     def flush(self, *, timeout: float | None = -1) -> None:
         """
-        Wait until everything that this cluster handle has written to eventual maps is on a member's disk, or in etcd.
+        Wait until all writes to eventual maps made through this cluster object are stored on a member's disk or in
+        etcd.
 
-        Flush before you call `close()`, which drops the writes that it cannot deliver. If you start the handle again,
-        `flush()` succeeds although those writes are lost.
+        Flush before you call `close()`, which drops any writes that it cannot deliver. If you restart the cluster
+        object afterwards, `flush()` succeeds even though those writes have been lost.
 
         Args:
-            timeout: Seconds. None: without a limit. -1: the request timeout.
+            timeout: The maximum time to wait, in seconds. None waits indefinitely, and -1 uses the request timeout.
 
         Raises:
-            CommitTimeout: It is not safe yet. Nothing is lost until this handle is closed.
+            CommitTimeout: The writes are not durable yet. They are not lost unless the cluster object is closed.
         """
         self._node.run(self._flush_gen(timeout))
 
@@ -477,28 +509,30 @@ class EventualMap(_EventualMapBase[K, V]):
         on_change: Callable[[Change[K, V]], object] | None = None,
     ) -> Watch[K, V]:
         """
-        The changes of a key from now on, wherever they are made. Without a key: of all keys. See `Map.watch`.
+        Watch `key`, or all keys if it is omitted, for changes made by any process from now on. See `Map.watch`.
 
-        If a key changes several times before the consumer looks, it gets one change, from the first to the last value. The
-        time is that of the write, by its writer's clock. The revision is 0.
+        If a key changes several times before the consumer reads from the watch, the changes are merged into one that
+        goes from the first value to the last. The time of a change comes from the writer's clock, and its revision is
+        always 0.
 
-        After a fork, or a `close()` and a new start, a callback gets every key once more.
-        It does not hear of keys that `close()` has dropped.
+        After a fork, or after the cluster is closed and restarted, a callback receives every key again. It is not
+        notified about keys that were dropped by `close()`.
         """
         return _EventualWatch(self, key, prefix)._begin(on_change)
 
 
 class AsyncEventualMap(_EventualMapBase[K, V]):
     """
-    `EventualMap` for tasks. Only `flush` and watches have an `await`; reads and writes have none: `online["ada"] = 1`.
+    The asyncio version of `EventualMap`.
 
-    So the first use of a map blocks the event loop while its contents arrive. Use a large map once when the process starts.
+    Only `flush` and watches are awaited. Reads and writes are ordinary calls, such as `online["ada"] = 1`. As a result,
+    the first use of a map blocks the event loop while its contents arrive, so access a large map once during start-up.
 
     .. versionadded:: 0.1
     """
 
     async def flush(self, *, timeout: float | None = -1) -> None:
-        """Wait until the writes to eventual maps are on a disk. See `EventualMap.flush`."""
+        """Wait until all writes to eventual maps are durable. See `EventualMap.flush`."""
         await self._node.arun(self._flush_gen(timeout))
 
     def watch(
@@ -508,5 +542,5 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
         prefix: str | bytes | None = None,
         on_change: Callable[[Change[K, V]], object] | None = None,
     ) -> AsyncWatch[K, V]:
-        """The changes of a key from now on: `async for change in m.watch("ada")`. See `EventualMap.watch`."""
+        """Watch `key` for changes, which you can iterate over with `async for`. See `EventualMap.watch`."""
         return _AsyncEventualWatch(self, key, prefix)._begin(on_change)

@@ -1,10 +1,10 @@
 """
-Replicated maps, linearizable: `Map` is a MutableMapping for threads, `AsyncMap` has the same methods for tasks.
+Linearizable replicated maps. `Map` is a MutableMapping for threads, and `AsyncMap` offers the same methods for asyncio.
 
-A change is one command. It is executed exactly once, even if it is sent several times. A read asks the leader, which
-confirms that it still leads; it makes no log entry.
+Each change is a single command, which is executed exactly once even if it is sent several times. A read goes to the
+leader, which confirms that it is still the leader without writing a log entry.
 
-The handles encode, ask a backend (see `backends`), and decode.
+The classes in this module encode keys and values, pass them to a backend (see `backends`), and decode the results.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ _NONE: Never = cast("Never", None)
 
 
 class VersionedValue(NamedTuple, Generic[V]):
-    """A value, with the revisions of its key."""
+    """A value together with the revisions at which its key was created and last modified, and the key's version number."""
 
     value: V
     create_revision: Revision
@@ -81,11 +81,15 @@ class VersionedValue(NamedTuple, Generic[V]):
 
 def is_sequential(consistency: str, resolve: str | None = None) -> bool:
     """
+    Validate `consistency` and return True if it is "sequential".
+
     Raises:
-        UsageError: There is no such consistency, or it needs no `resolve`.
+        UsageError: The consistency level is unknown, or `resolve` was given although only eventual maps accept it.
     """
     if consistency not in ("linearizable", "sequential"):
-        raise UsageError(f"consistency is 'linearizable', 'sequential' or 'eventual'; got {consistency!r}")
+        raise UsageError(
+            f"consistency must be 'linearizable', 'sequential' or 'eventual'; got {consistency!r}"
+        )
     if resolve is not None:
         raise UsageError(f"resolve= needs consistency='eventual': a {consistency} map has no conflicts")
     return consistency == "sequential"
@@ -93,21 +97,21 @@ def is_sequential(consistency: str, resolve: str | None = None) -> bool:
 
 class KeyRange(TypedDict, Generic[K], total=False):
     """
-    Which items of a map are wanted. They come in the order of their keys, and all are of one revision.
+    The keyword arguments that select a range of items from a map.
 
-    ::
+    The items are all read at the same revision and are returned in key order::
 
         users.items(prefix="user/")
         jobs.keys(start=last + 1, limit=100)  # the next page
 
-    Keys are str, bytes or int. A range has keys of one type only, and these are sorted as Python sorts them. Without a range,
-    int comes before bytes, and bytes before str.
+    Keys are str, bytes or int. A range contains keys of a single type, sorted as Python sorts them. If no range is
+    given, int keys come first, followed by bytes and then str.
 
     Attributes:
-        prefix: Only keys that begin with it: str or bytes.
-        start: Only this key and greater ones.
-        stop: Only keys that are less.
-        limit: Only so many items, the first ones. No others are read.
+        prefix: Select the keys that start with this str or bytes.
+        start: The lower bound of the keys (inclusive).
+        stop: The upper bound of the keys (exclusive).
+        limit: The maximum number of items to return. Items beyond the limit are not read.
     """
 
     prefix: str | bytes | None
@@ -120,16 +124,17 @@ def encode_range(
     prefix: Any = None, start: Any = None, stop: Any = None, limit: int | None = None
 ) -> tuple[Span, int | None]:
     if limit is not None and (type(limit) is not int or limit < 0):
-        raise UsageError(f"limit is a number of items; got {limit!r}")
+        raise UsageError(f"limit must be a non-negative integer; got {limit!r}")
     return key_range(prefix, start, stop), limit
 
 
 def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[Any, Any]]:
     """
-    The items that these arguments of `update` stand for.
+    Convert the arguments of `update` to a list of (key, value) pairs.
 
     Raises:
-        UsageError: `dict.update` would take `ttl` for a key, and the caller may have meant that.
+        UsageError: `ttl` is ambiguous, because `dict.update` would treat it as a key and the caller may have intended
+            that.
     """
     if ttl is not NOT_GIVEN and (pairs or other is NOT_GIVEN):
         raise UsageError(
@@ -147,9 +152,10 @@ def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[
 
 class Version(NamedTuple, Generic[V]):
     """
-    What a key was from a revision on. `coordlib.ABSENT` stands for no value: the key was removed.
+    One entry in the history of a key: the value that was set at `revision`, or `coordlib.ABSENT` if the key was
+    removed.
 
-    `time` is the cluster's: see `Change`. None: the value is older than the history of the map, so its time is not known.
+    `time` comes from the cluster's clock (see `Change`). It is None if the value predates the map's retained history.
     """
 
     revision: Revision
@@ -158,7 +164,7 @@ class Version(NamedTuple, Generic[V]):
 
 
 class _MapBase(HasValues[K, V]):
-    """What `Map` and `AsyncMap` share: encode, ask the backend, decode."""
+    """The base class of `Map` and `AsyncMap`, which encodes arguments, calls the backend and decodes the results."""
 
     def __init__(
         self,
@@ -207,7 +213,7 @@ class _MapBase(HasValues[K, V]):
 
     def _reads_at(self, revision: int) -> MapReads:
         if type(revision) is not int or revision < 0:
-            raise UsageError(f"a revision is a number from 0; got {revision!r}")
+            raise UsageError(f"a revision must be a non-negative integer; got {revision!r}")
         return PastMapReads(self._node, self._replicated.name, revision)
 
     def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
@@ -228,12 +234,14 @@ class _MapBase(HasValues[K, V]):
                     break
                 at = rows[-1][0] - 1
         except RevisionCompacted:
-            pass  # what was to come now has just been dropped
+            pass  # the remaining versions have just been dropped from the history
         return found
 
     def _keep_history_gen(self, changes: int | None, seconds: float | None) -> OpGen[None]:
         if changes is not None and (type(changes) is not int or changes < 0):
-            raise UsageError(f"changes= is a number from 0, or None for the default; got {changes!r}")
+            raise UsageError(
+                f"changes= must be a non-negative integer, or None for the default; got {changes!r}"
+            )
         age_ms = None if seconds is None else milliseconds(seconds, "seconds", high=10**12)
         yield from ask_gen(
             self._node,
@@ -269,7 +277,7 @@ class _MapBase(HasValues[K, V]):
     ) -> tuple[Any, str, Span, int | None, Callable[[K, bytes], V]]:
         self._check_outside("watch()")
         if key is not NOT_GIVEN and prefix is not None:
-            raise UsageError("a watch has a key or a prefix, not both")
+            raise UsageError("watch() accepts a key or a prefix, not both")
         span = key_range(prefix) if key is NOT_GIVEN else only(encode_key(key))
         return self._node, self.name, span, since, self._decode
 
@@ -298,7 +306,7 @@ class _MapBase(HasValues[K, V]):
         return list(starmap(self._decode_item, found))
 
     def _merge_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
-        """Add the fields that only the stored values have to new values: see `HasValues._merge`."""
+        """Update `items` in place to preserve fields that exist only in the stored values. See `HasValues._merge`."""
         if self._has_classes:
             stored = yield from self._backend.stored_gen(list(items))
             for (key, data), old in zip(items.items(), stored, strict=True):
@@ -337,9 +345,12 @@ class _MapBase(HasValues[K, V]):
 
     def _add_gen(self, key: K, amount: int, guard: Guard | None, ttl: float | None = None) -> OpGen[int]:
         if type(amount) is not int or amount not in INT_RANGE:
-            raise UsageError(f"an amount is an int of 64 bits; got {amount!r:.50}")
+            raise UsageError(f"the amount must be an int that fits in 64 bits; got {amount!r:.50}")
         if self._codec is not CANONICAL and self._codec.encode(amount) != CANONICAL.encode(amount):
-            raise UsageError("the map does not store int as such: use compare_and_set() or a transaction")
+            raise UsageError(
+                "add() cannot be used because the map's codec does not store plain integers: use "
+                "compare_and_set() or a transaction"
+            )
         return self._backend.add_gen(
             encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl)
         )
@@ -369,7 +380,7 @@ class _MapBase(HasValues[K, V]):
         ttl_ms = None if ttl is NOT_GIVEN else encode_ttl(self._node, ttl)
         if guard is not NOT_GIVEN and not hasattr(guard, "token"):
             raise UsageError(
-                "guard= of update() is the grant of a lock, if there is one; to set the key 'guard', use "
+                "guard= of update() must be the grant of a lock; to set the key 'guard', use "
                 f"update({{'guard': ...}}). Got {guard!r:.50}; nothing was written"
             )
         items = {}
@@ -404,7 +415,7 @@ class _MapBase(HasValues[K, V]):
 
 
 class _PastBase(_MapBase[K, V]):
-    """What `PastMap` and `AsyncPastMap` share."""
+    """The base class of `PastMap` and `AsyncPastMap`, which directs all reads to a fixed revision."""
 
     def __init__(self, present: _MapBase[K, V], revision: int) -> None:
         super().__init__(present._node, present.name, present._codec)
@@ -420,7 +431,7 @@ class _PastBase(_MapBase[K, V]):
 
 
 class _MapReader(_MapBase[K, V], Mapping[K, V]):
-    """What `Map` and `PastMap` share."""
+    """The read-only mapping methods shared by `Map` and `PastMap`."""
 
     def __getitem__(self, key: K) -> V:
         return self._node.run(self._get_gen(key, NOT_GIVEN))
@@ -436,45 +447,52 @@ class _MapReader(_MapBase[K, V], Mapping[K, V]):
 
     def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
         """
-        The whole map at one revision, as a dict in the order of the keys.
+        Return the contents of the map at a single revision, as a dict in key order.
 
-        `prefix=`, `start=`, `stop=` and `limit=` select a part of it: see `coordlib.types.KeyRange`.
+        Pass `prefix=`, `start=`, `stop=` or `limit=` to select a range of keys. See `coordlib.types.KeyRange`.
         """
         return dict(self._node.run(self._items_gen(**wanted)))
 
     def items(self, **wanted: Unpack[KeyRange[K]]) -> ItemsView[K, V]:
-        """The items of `snapshot`: they do not follow the map."""
+        """Return the items of a `snapshot`. The view does not reflect later changes to the map."""
         return self.snapshot(**wanted).items()
 
     def values(self, **wanted: Unpack[KeyRange[K]]) -> ValuesView[V]:
-        """The values of `snapshot`: they do not follow the map."""
+        """Return the values of a `snapshot`. The view does not reflect later changes to the map."""
         return self.snapshot(**wanted).values()
 
     def keys(self, **wanted: Unpack[KeyRange[K]]) -> KeysView[K]:
-        """The keys of `snapshot`, without a transfer of the values."""
+        """Return the keys that a `snapshot` would contain, without fetching the values."""
         return dict.fromkeys(self._node.run(self._keys_gen(**wanted))).keys()
 
 
 class Map(_MapReader[K, V], MutableMapping[K, V]):
     """
-    A dict that all processes of the cluster share: `cluster.map("orders")`. A read shows every write that has returned.
+    A dict that is shared by all processes in the cluster. A read reflects every write that has already returned.
 
-    Keys are str, bytes or int. Values are None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, Decimal and
-    UUID, or what the map's `value_type` or codec says. A value that you get is a copy: change it, then put it again.
-    A key of more than 4 KiB or a value of more than 1 MiB, as encoded, raises `UsageError`.
+    Create a map with `Cluster.map`::
 
-    If the `value_type` has classes, a write reads the stored value first. It keeps the fields that only another version of
-    the class knows, or raises ValueUnreadable: see docs/guide/maps.md.
+        orders = cluster.map("orders")
+        orders["o-1"] = {"state": "new"}
+        print(orders["o-1"])
 
-    `m["hits"] += 1` is a read and a write. If two processes do it at the same time, one of them is lost. Count with
-    `m.add("hits")`. For other changes that depend on the old value, use `compare_and_set` or a transaction.
+    Keys are str, bytes or int. Values can be None, bool, int, float, str, bytes, list, tuple, dict, datetime, date,
+    Decimal or UUID, unless the map has a `value_type` or a codec. Reads return copies, so you must write a value back
+    after modifying it. `UsageError` is raised if an encoded key exceeds 4 KiB or an encoded value exceeds 1 MiB.
 
-    Every method may raise NoQuorum and Overloaded: nothing happened. A change may raise CommitTimeout and LeadershipLost:
-    it may have happened, or still may. Iteration, `==`, `keys()`, `items()` and `values()` first fetch the whole map, at one
-    revision. For a dict of it, use `snapshot()`: `dict(m)` asks for each key again.
+    If the `value_type` contains classes, each write first reads the stored value. The write preserves fields that exist
+    only in another version of the class, or raises ValueUnreadable. See docs/guide/maps.md.
 
-    In a transaction of the same handle (see `Cluster.transaction`) all reads are at one revision, and
-    writes wait for the commit. A method that returns the revision of its change returns 0 there.
+    `m["hits"] += 1` is a read followed by a write, so an update can be lost if two processes run it concurrently. Use
+    `m.add("hits")` to count, and `compare_and_set` or a transaction for other changes that depend on the old value.
+
+    Any method may raise NoQuorum or Overloaded, in which case nothing happened. A write may also raise CommitTimeout or
+    LeadershipLost, in which case it may have taken effect or may still do so. Iteration, `==`, `keys()`, `items()` and
+    `values()` fetch the whole map at a single revision. To get a dict, use `snapshot()`, because `dict(m)` fetches each
+    key separately.
+
+    Inside a transaction on the same cluster object (see `Cluster.transaction`), all reads use one revision and writes
+    are deferred until the commit. Methods that normally return the revision of their change return 0 instead.
 
     .. versionadded:: 0.1
     """
@@ -487,72 +505,76 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         revision: int | None = None,
     ) -> V | DefaultOrNone:
         """
-        The value, or `default`.
+        Return the value of `key`, or `default` if the key does not exist.
 
         Args:
-            revision: Read the value that the key had at this revision, also in a transaction. Raises as `at` does.
+            revision: Read the value that the key had at this revision, even inside a transaction. See `at` for possible
+                errors.
         """
         return self._node.run(self._get_gen(key, default, revision))
 
     def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """
-        The values that a key had, newest first, as far back as the map keeps them: see `keep_history`.
+        Return the past and present values of `key`, newest first, as far back as the map retains them (see
+        `keep_history`).
 
         ::
 
             for version in rates.history("eur"):
                 print(version.revision, version.time, version.value)
 
-        A removal is a version, too: its value is `coordlib.ABSENT`. The last version may be older than the history. In a
-        transaction, its own writes are not among them.
+        A removal appears as a version whose value is `coordlib.ABSENT`. The oldest version may predate the retained
+        history. Inside a transaction, the result does not include the transaction's own writes.
 
         Args:
-            limit: No more than so many.
+            limit: The maximum number of versions to return.
         """
         return self._node.run(self._history_gen(key, limit))
 
     def at(self, revision: int) -> PastMap[K, V]:
         """
-        The whole map as it was at a revision: a read-only mapping.
+        Return a read-only view of the map as it was at `revision`.
 
-        Every write returns its revision, and so does `revision()`. Nothing is read yet: the methods of the mapping ask the
-        cluster each time, and raise:
+        You can get a revision from `revision()` or from a write such as `put`. This call reads nothing. Instead, each
+        method of the view queries the cluster, and may raise:
 
-        * RevisionCompacted: The history of the map begins later, at the revision `error.oldest`. See `keep_history`.
-          Or a restore has lost this revision.
+        * RevisionCompacted: The map's history starts later, at `error.oldest` (see `keep_history`), or the revision was
+          lost in a restore.
         * UsageError: The revision is in the future.
         """
         return PastMap(self, revision)
 
     def keep_history(self, *, changes: int | None = None, seconds: float | None = None) -> None:
         """
-        Say how many changes of this map are kept, and for how long. Without arguments: as many as by default.
+        Set how many changes of this map are retained, and for how long. Call it without arguments to restore the
+        defaults.
 
-        This is a setting of the map in the cluster, for all its handles. It stays when the map becomes empty.
+        The setting is stored in the cluster, so it applies to every process. It remains in effect when the map becomes
+        empty.
 
-        The default is 100,000 changes and a day. All maps together keep at most 16 MiB, unless `Cluster.limit_history` has
-        changed that. Clearing a map of more than 4,096 keys begins its history anew.
+        The defaults are 100,000 changes and one day. The histories of all maps share a limit of 16 MiB, which you can
+        change with `Cluster.limit_history`. Clearing a map that has more than 4,096 keys discards its history.
 
         Args:
-            changes: At least so many are kept. 0 switches the history off. Then old revisions cannot be read, and watches of
-                this map miss each change: see `Watch`.
-            seconds: Older changes are dropped, even if there are few.
+            changes: The minimum number of changes to retain. 0 disables the history, so that old revisions cannot be
+                read and watches of this map miss every change (see `Watch`).
+            seconds: The maximum age of a change. Older changes are dropped even if fewer than `changes` remain.
         """
         self._node.run(self._keep_history_gen(changes, seconds))
 
     def get_versioned(self, key: K) -> VersionedValue[V] | None:
-        """The value with its revisions, or None."""
+        """Return the value of `key` together with its revisions, or None if the key does not exist."""
         return self._node.run(self._get_versioned_gen(key))
 
     def ttl(self, key: K) -> float | None:
         """
         Return the number of seconds until a key expires, or None if it was written without a `ttl`.
 
-        The result is as of the moment when the leader answered. It is 0 for a key that is overdue but has not been removed yet.
+        The time is measured when the leader answers. It is 0 for a key that is overdue but has not been removed yet.
 
         Raises:
             KeyMissing: The key does not exist.
-            UsageError: It was called inside a transaction.
+            UsageError: The method was called inside a transaction.
         """
         return self._node.run(self._ttl_gen(key))
 
@@ -566,32 +588,34 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         on_reload: Callable[[], object] | None = None,
     ) -> Watch[K, V]:
         """
-        All changes of a key from now on, each once and in order. Without a key: of all keys.
+        Watch `key`, or all keys if it is omitted. Each change from now on is delivered once and in order.
 
         ::
 
             for change in rates.watch("eur"):
                 print(change.value, change.previous, change.time)
 
-        To have the state and then all that changes it, without a gap::
+        To read the current state and then follow its changes without a gap::
 
             since = rates.revision()
-            copy = rates.snapshot()  # may hold the first changes already
+            copy = rates.snapshot()  # may already include the first changes
             for change in rates.watch(since=since):
                 ...
 
         Args:
-            prefix: Only keys that begin with it, such as "user/".
-            since: Also the changes after this revision, as far as the map keeps them. A write that begins when this method
-                has returned is seen in any case.
-            on_change: Call this with each change, on a daemon thread of its own. If it raises, the error is logged and the next
-                change comes. While no member answers, the watch logs a warning and waits.
-            on_reload: If the history has lost changes, a watch with `on_change` logs a warning, calls this, and reloads.
-                `on_change` then gets each present key, and the removal of the keys that it was told of before. These changes
-                have no `previous`, and the time of the reload. Use it to forget keys that you have from elsewhere.
+            prefix: Watch only the keys that start with this prefix, such as "user/".
+            since: Also deliver the past changes after this revision, provided that the map still retains them. A write
+                that starts after this method has returned is always delivered.
+            on_change: A function to call with each change, on a dedicated daemon thread. If it raises, the error is
+                logged and the watch continues. While no member is reachable, the watch logs a warning and waits.
+            on_reload: A function to call if changes have been dropped from the history before `on_change` received
+                them. The watch logs a warning, calls this function, and reloads the map. `on_change` then receives
+                every current key, and a removal for each previously reported key that no longer exists. These changes
+                have no `previous`, and carry the time of the reload. Use this callback to discard keys that you
+                obtained from another source.
 
         Returns:
-            The watch. It ends at its `close()`, or with its `with` block.
+            The watch, which runs until you call its `close()` method or leave its `with` block.
 
         Raises:
             UsageError: `since` is in the future.
@@ -606,28 +630,29 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         timeout: float | None = None,
     ) -> V:
         """
-        Wait until a key is there, and `predicate` is true of its value. Returns this value.
+        Wait until `key` exists and its value satisfies `predicate`, then return that value.
 
-        The predicate sees the present value and every later one. So nothing is missed that comes and goes quickly, as long as
-        the history has it. To wait until a key is gone, give `coordlib.ABSENT` instead.
+        The predicate is called with the current value and with every later value, so even a short-lived value is
+        noticed as long as the history retains it. To wait until the key is removed, pass `coordlib.ABSENT` as the
+        predicate.
 
         Raises:
-            WaitTimeout: It did not come within `timeout` seconds. This is also a TimeoutError.
-            NoQuorum: The timeout is over, and the key could not be read.
+            WaitTimeout: The condition was not met within `timeout` seconds. This is a subclass of TimeoutError.
+            NoQuorum: The timeout expired and the key could not be read.
         """
         return self._node.run(self._wait_for_gen(key, predicate, timeout))
 
     def revision(self) -> Revision:
-        """The present revision of the cluster. Every write that has returned has this one or an earlier one."""
+        """Return the cluster's current revision, which is at least that of every write that has already returned."""
         return self._node.run(self._revision_gen())
 
     def __eq__(self, other: object) -> bool:
-        """Whether the other mapping has the same items. Each map is read at one revision."""
+        """Return True if `other` is a mapping with the same items. Each map is read at a single revision."""
         if isinstance(other, Map) and (other._node, other.name) == (self._node, self.name):
             return True
         return super().__eq__(other)
 
-    __hash__ = None  # type: ignore[assignment]  # as of every mutable mapping
+    __hash__ = None  # type: ignore[assignment]  # mutable mappings are not hashable
 
     def __setitem__(self, key: K, value: V) -> None:
         self._node.run(self._put_gen(key, value, None))
@@ -642,22 +667,26 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         ephemeral: bool = False,
     ) -> Revision:
         """
-        Set a key; returns the revision of the change.
+        Set `key` to `value` and return the revision of the change.
 
-        A key with `ttl` or `ephemeral` is removed by the cluster. History and watches show this like any other removal. Any
-        write without these arguments makes the key last, also one in a batch or a transaction. Only `add` leaves the end as it
-        is. A transaction cannot set ephemeral keys.
+        The cluster automatically removes a key that was written with `ttl` or `ephemeral`, and the history and watches
+        report this as an ordinary removal. Any write without these arguments makes the key permanent, even in a batch
+        or a transaction. The exception is `add`, which keeps the existing expiry. Ephemeral keys cannot be set inside a
+        transaction.
 
         Args:
-            guard: A grant. The write is refused unless the lock is still held by it. The check is part of the write.
-            ttl: The key is gone so many seconds after this write or its transaction's commit, and never earlier. It stays
-                longer by `drift_bound`, by up to two seconds, and by the time without a quorum. Wall clocks do not matter.
-            ephemeral: The key is gone when this process is: at once when it closes the cluster, and after `session_ttl` if it
-                crashes. This is also so if it has no contact with the cluster for that long: then it must set the key again. A
-                `watch` of the key says when. A process has at most 4,096 of them.
+            guard: The grant of a lock. The write is refused unless this grant still holds the lock. The check and the
+                write are atomic.
+            ttl: The number of seconds after this write (or its transaction's commit) at which the key expires. The key
+                never expires early, but may be late by `drift_bound`, plus up to two seconds, plus any time without a
+                quorum. Wall clocks have no effect on expiry.
+            ephemeral: If True, the key is removed as soon as this process closes the cluster, or after `session_ttl` if
+                the process crashes. It is also removed if the process loses contact with the cluster for `session_ttl`,
+                and must then be set again; `watch` the key to detect this. A process can have at most 4,096 ephemeral
+                keys.
 
         Raises:
-            StaleGrant: The guard did not hold; nothing was written.
+            StaleGrant: The guard no longer holds its lock. Nothing was written.
         """
         return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral))
 
@@ -671,25 +700,26 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         ephemeral: bool = False,
     ) -> Revision:
         """
-        Set a key that is not there yet. The arguments are those of `put`.
+        Create `key`, which must not exist yet, and return the revision of the change. See `put` for the arguments.
 
         Raises:
-            KeyExists: It is there; nothing was changed.
+            KeyExists: The key already exists. Nothing was changed.
         """
         return self._node.run(self._insert_gen(key, value, guard, ttl, ephemeral))
 
     def add(self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None) -> int:
         """
-        Add to an int, in one command. Returns the new value. A key that is not there counts as 0.
+        Atomically add `amount` to an integer value and return the new value. A missing key is treated as 0.
 
-        In a transaction this is a read and a write. `cluster.counter()` has numbers that transactions can add to without
-        conflicts.
+        Inside a transaction, this is a read followed by a write. Use `cluster.counter()` if concurrent transactions
+        need to add to a number without conflicting.
 
         Args:
-            ttl: As for `put`, but a key that has a ttl keeps it. So `m.add(user, ttl=60)` counts in windows of a minute.
+            ttl: As for `put`, except that an existing ttl is kept. For example, `m.add(user, ttl=60)` counts in
+                one-minute windows.
 
         Raises:
-            UsageError: The value is not an int, or the map cannot store one as such. Nothing was changed.
+            UsageError: The value is not an int, or the map's codec does not store plain integers. Nothing was changed.
         """
         return self._node.run(self._add_gen(key, amount, guard, ttl))
 
@@ -698,21 +728,21 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             raise self._missing(key)
 
     def delete(self, key: K, *, guard: Guard | None = None) -> bool:
-        """Remove a key. Returns whether it was there."""
+        """Remove `key` and return True if it existed."""
         return self._node.run(self._delete_gen(key, guard))
 
     def pop(
         self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard | None = None
     ) -> V | DefaultOrNothing:
-        """Remove a key and return its value, in one command."""
+        """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
         return self._node.run(self._pop_gen(key, default, guard))
 
     def popitem(self) -> tuple[K, V]:
-        """Remove some item and return it, in one command."""
+        """Atomically remove an arbitrary item and return it as a (key, value) pair. Raise KeyMissing if the map is empty."""
         return self._node.run(self._popitem_gen())
 
     def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
-        """Return the value. A missing key is set to `default` first, with the `ttl`: see `put`. One command."""
+        """Return the value of `key`, atomically setting it to `default` first if it is missing. See `put` for `ttl`."""
         return self._node.run(self._setdefault_gen(key, default, ttl))
 
     def update(
@@ -725,20 +755,22 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         **pairs: Any,
     ) -> None:
         """
-        Set many keys in one command: all or none. Takes what `dict.update` takes, up to 4,096 keys and 4 MiB.
+        Set several keys atomically. This accepts the same arguments as `dict.update`, up to 4,096 keys and 4 MiB.
 
         Args:
-            guard: A grant, as for `put`. This keyword is never a key: anything but a grant is an error, also None. To set
-                the key "guard", use `update({"guard": ...})`.
-            ttl: For all these keys, as for `put`. It is never a key either, and is refused beside keys given as keywords.
+            guard: A grant, as for `put`. This keyword is never treated as a key, and any other value (including None)
+                is an error. To set a key named "guard", use `update({"guard": ...})`.
+            ttl: The ttl of all the keys, as for `put`. It is never treated as a key, and cannot be combined with
+                keyword keys.
         """
         self._node.run(self._update_gen(other, pairs, guard, ttl))
 
     def clear(self) -> None:
         """
-        Remove everything in one command.
+        Atomically remove all keys.
 
-        If there are more than 4,096 keys, the history of the map begins anew: its watches raise RevisionCompacted, or reload.
+        If the map has more than 4,096 keys, its history is discarded too, so its watches either raise RevisionCompacted
+        or reload.
         """
         self._node.run(self._clear_gen())
 
@@ -752,50 +784,51 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         ttl: float | None = None,
     ) -> bool:
         """
-        Set `key` to `new` if its value is `expected`. Returns whether it was.
+        Set `key` to `new` if its current value is `expected`, and return True if the comparison succeeded.
 
-        Values are compared as encoded; with a `value_type`, as this process reads them. It also returns False if another
-        write changes the value during the call. `coordlib.ABSENT` stands for no value, on either side. The key gets the
-        `ttl`, and lasts without one: see `put`.
+        Values are compared in their encoded form or, if the map has a `value_type`, as this process decodes them. The
+        result is also False if another write changes the value during the call. Pass `coordlib.ABSENT` as `expected` or
+        `new` to mean that the key does not exist. The key expires after `ttl` seconds, or becomes permanent if `ttl` is
+        omitted (see `put`).
         """
         return self._node.run(self._compare_and_set_gen(key, expected, new, guard, ttl))
 
 
 class PastMap(_PastBase[K, V], _MapReader[K, V]):
     """
-    A map as it was at a revision, see `Map.at`. It never changes.
+    A read-only view of a map as it was at a given revision, returned by `Map.at`.
 
-    `keys()`, `items()`, `values()` and iteration first fetch all of it. For a dict, use `snapshot()`.
+    `keys()`, `items()`, `values()` and iteration fetch the whole map first. Use `snapshot()` to get a dict.
 
     .. versionadded:: 0.1
     """
 
 
 class _AsyncMapReader(_MapBase[K, V]):
-    """What `AsyncMap` and `AsyncPastMap` share."""
+    """The read-only methods shared by `AsyncMap` and `AsyncPastMap`."""
 
     async def contains(self, key: K) -> bool:
-        """Whether the key is there."""
+        """Return True if `key` exists."""
         return await self._node.arun(self._contains_gen(key))
 
     async def size(self) -> int:
-        """The number of keys."""
+        """Return the number of keys in the map."""
         return await self._node.arun(self._len_gen())
 
     async def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
-        """The whole map at one revision, or a part of it. See `Map.snapshot`."""
+        """Return the contents of the map, or a range of its keys, at a single revision. See `Map.snapshot`."""
         return dict(await self._node.arun(self._items_gen(**wanted)))
 
     async def keys(self, **wanted: Unpack[KeyRange[K]]) -> list[K]:
-        """The keys of `snapshot`, without a transfer of the values."""
+        """Return the keys that a `snapshot` would contain, without fetching the values."""
         return await self._node.arun(self._keys_gen(**wanted))
 
     async def items(self, **wanted: Unpack[KeyRange[K]]) -> list[tuple[K, V]]:
-        """The items of `snapshot`."""
+        """Return the (key, value) pairs of a `snapshot` as a list."""
         return await self._node.arun(self._items_gen(**wanted))
 
     async def values(self, **wanted: Unpack[KeyRange[K]]) -> list[V]:
-        """The values of `snapshot`."""
+        """Return the values of a `snapshot` as a list."""
         return [value for _, value in await self.items(**wanted)]
 
     async def __aiter__(self) -> AsyncIterator[K]:
@@ -805,16 +838,17 @@ class _AsyncMapReader(_MapBase[K, V]):
 
 class AsyncMap(_AsyncMapReader[K, V]):
     """
-    `Map` for tasks. The methods are the same, with `await`::
+    The asyncio version of `Map`, with coroutine methods in place of the dict operators::
 
+        orders = cluster.map("orders")
         await orders.put("o-1", "new")        # orders["o-1"] = "new"
-        await orders.get("o-1")               # orders["o-1"], but None if it is not there
+        await orders.get("o-1")               # orders.get("o-1")
         await orders.contains("o-1")          # "o-1" in orders
         await orders.size()                   # len(orders)
         async for key in orders: ...
         async for change in orders.watch(): ...
 
-    A cancelled call may still take effect, as after a CommitTimeout.
+    A cancelled call may still take effect, just like a call that raised CommitTimeout.
 
     .. versionadded:: 0.1
     """
@@ -828,7 +862,8 @@ class AsyncMap(_AsyncMapReader[K, V]):
 
     def __bool__(self) -> bool:
         raise FlavourError(
-            "whether an AsyncMap is empty is not known without waiting: use `await m.size()`, or `m is not None`"
+            "an AsyncMap cannot be tested for emptiness without waiting: use `await m.size()`, or `m is "
+            "not None`"
         )
 
     async def get(
@@ -838,23 +873,23 @@ class AsyncMap(_AsyncMapReader[K, V]):
         *,
         revision: int | None = None,
     ) -> V | DefaultOrNone:
-        """The value, or `default`. See `Map.get`."""
+        """Return the value of `key`, or `default` if the key does not exist. See `Map.get`."""
         return await self._node.arun(self._get_gen(key, default, revision))
 
     async def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
-        """The values that a key had, newest first. See `Map.history`."""
+        """Return the past and present values of `key`, newest first. See `Map.history`."""
         return await self._node.arun(self._history_gen(key, limit))
 
     def at(self, revision: int) -> AsyncPastMap[K, V]:
-        """The whole map as it was at a revision. See `Map.at`."""
+        """Return a read-only view of the map as it was at `revision`. See `Map.at`."""
         return AsyncPastMap(self, revision)
 
     async def keep_history(self, *, changes: int | None = None, seconds: float | None = None) -> None:
-        """Say how many changes of this map are kept, and for how long. See `Map.keep_history`."""
+        """Set how many changes of this map are retained, and for how long. See `Map.keep_history`."""
         await self._node.arun(self._keep_history_gen(changes, seconds))
 
     async def get_versioned(self, key: K) -> VersionedValue[V] | None:
-        """The value with its revisions, or None."""
+        """Return the value of `key` together with its revisions, or None if the key does not exist."""
         return await self._node.arun(self._get_versioned_gen(key))
 
     async def ttl(self, key: K) -> float | None:
@@ -871,9 +906,10 @@ class AsyncMap(_AsyncMapReader[K, V]):
         on_reload: Callable[[], object] | None = None,
     ) -> AsyncWatch[K, V]:
         """
-        All changes of a key, each once and in order: `async for change in m.watch("eur")`. See `Map.watch`.
+        Watch `key` for changes, which you can iterate over with `async for`. See `Map.watch`.
 
-        See `AsyncWatch` for its start. `on_change` and `on_reload` run in a task, and may be coroutine functions.
+        `AsyncWatch` explains when the watch starts. `on_change` and `on_reload` run in a task, and may be coroutine
+        functions.
         """
         return AsyncWatch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 
@@ -884,11 +920,11 @@ class AsyncMap(_AsyncMapReader[K, V]):
         *,
         timeout: float | None = None,
     ) -> V:
-        """Wait until a key is there, and `predicate` is true of its value. See `Map.wait_for`."""
+        """Wait until `key` exists and its value satisfies `predicate`, then return that value. See `Map.wait_for`."""
         return await self._node.arun(self._wait_for_gen(key, predicate, timeout))
 
     async def revision(self) -> Revision:
-        """The present revision of the cluster. See `Map.revision`."""
+        """Return the cluster's current revision. See `Map.revision`."""
         return await self._node.arun(self._revision_gen())
 
     async def put(
@@ -900,7 +936,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ttl: float | None = None,
         ephemeral: bool = False,
     ) -> Revision:
-        """Set a key; returns the revision of the change. See `Map.put`."""
+        """Set `key` to `value` and return the revision of the change. See `Map.put`."""
         return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral))
 
     async def insert(
@@ -912,31 +948,31 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ttl: float | None = None,
         ephemeral: bool = False,
     ) -> Revision:
-        """Set a key that is not there yet. See `Map.insert`."""
+        """Create `key`, or raise KeyExists if it already exists. See `Map.insert`."""
         return await self._node.arun(self._insert_gen(key, value, guard, ttl, ephemeral))
 
     async def add(
         self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None
     ) -> int:
-        """Add to an int, in one command. Returns the new value. See `Map.add`."""
+        """Atomically add `amount` to an integer value and return the new value. See `Map.add`."""
         return await self._node.arun(self._add_gen(key, amount, guard, ttl))
 
     async def delete(self, key: K, *, guard: Guard | None = None) -> bool:
-        """Remove a key. Returns whether it was there."""
+        """Remove `key` and return True if it existed."""
         return await self._node.arun(self._delete_gen(key, guard))
 
     async def pop(
         self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard | None = None
     ) -> V | DefaultOrNothing:
-        """Remove a key and return its value, in one command."""
+        """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
         return await self._node.arun(self._pop_gen(key, default, guard))
 
     async def popitem(self) -> tuple[K, V]:
-        """Remove some item and return it, in one command."""
+        """Atomically remove an arbitrary item and return it as a (key, value) pair. Raise KeyMissing if the map is empty."""
         return await self._node.arun(self._popitem_gen())
 
     async def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
-        """Return the value. A missing key is set to `default` first. One command."""
+        """Return the value of `key`, atomically setting it to `default` first if it is missing."""
         return await self._node.arun(self._setdefault_gen(key, default, ttl))
 
     async def update(
@@ -948,11 +984,11 @@ class AsyncMap(_AsyncMapReader[K, V]):
         ttl: float | None = NOT_GIVEN,
         **pairs: Any,
     ) -> None:
-        """Set many keys in one command: all or none. See `Map.update`."""
+        """Set several keys atomically. See `Map.update`."""
         await self._node.arun(self._update_gen(other, pairs, guard, ttl))
 
     async def clear(self) -> None:
-        """Remove everything in one command."""
+        """Atomically remove all keys. See `Map.clear`."""
         await self._node.arun(self._clear_gen())
 
     async def compare_and_set(
@@ -964,17 +1000,17 @@ class AsyncMap(_AsyncMapReader[K, V]):
         guard: Guard | None = None,
         ttl: float | None = None,
     ) -> bool:
-        """Set `key` to `new` if its value is `expected`. See `Map.compare_and_set`."""
+        """Set `key` to `new` if its current value is `expected`. See `Map.compare_and_set`."""
         return await self._node.arun(self._compare_and_set_gen(key, expected, new, guard, ttl))
 
 
 class AsyncPastMap(_PastBase[K, V], _AsyncMapReader[K, V]):
     """
-    `PastMap` for tasks: `await m.at(812).get("eur")`.
+    The asyncio version of `PastMap`, returned by `AsyncMap.at`. For example: `await m.at(812).get("eur")`.
 
     .. versionadded:: 0.1
     """
 
     async def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
-        """The value, or `default`."""
+        """Return the value that `key` had at this view's revision, or `default` if the key did not exist."""
         return await self._node.arun(self._get_gen(key, default))

@@ -1,9 +1,9 @@
 """
-Sequential maps: `SequentialMap` for threads, `AsyncSequentialMap` for tasks. Reads are local.
+Sequentially consistent maps, whose reads are local: `SequentialMap` for threads and `AsyncSequentialMap` for asyncio.
 
-They are the replicated maps of `map`; only reads differ. Each process reads its own copy of the map. A single key is read in
-the caller's thread, without a lock: see `node.client.copies`. Everything else, and a single key while the node thread is
-changing the copy, is a request to the handle's node thread.
+These are the same replicated maps as in `map`, except that each process reads from its own copy. A single key is read
+on the caller's thread without taking a lock (see `node.client.copies`). All other reads are sent to the node thread,
+and so is a single-key read that occurs while the node thread is updating the copy.
 """
 
 from __future__ import annotations
@@ -40,7 +40,11 @@ _DECODED_SIZE_BYTES_MAX: Final = 512
 
 
 def _is_constant(value: object) -> bool:
-    """Whether callers cannot change it, so that one object serves them all. A hash is no proof: it may be that of an id."""
+    """
+    Return True if `value` is deeply immutable, so that the same object can be returned to every caller.
+
+    Being hashable is not enough, because the hash may be based on the object's identity.
+    """
     kind = type(value)
     if kind in (tuple, frozenset):
         return all(map(_is_constant, cast("Iterable[object]", value)))
@@ -53,7 +57,7 @@ def _is_constant(value: object) -> bool:
 
 
 class _SequentialBase(_MapBase[K, V]):
-    """What both faces share: look into the maps of this process."""
+    """The base class of `SequentialMap` and `AsyncSequentialMap`, which reads from this process's copy of the map."""
 
     def __init__(
         self,
@@ -65,11 +69,14 @@ class _SequentialBase(_MapBase[K, V]):
         node = shard_for(node, name)
         super().__init__(node, name, codec, value_type)
         self._local = self._replicated = LocalMap(node, self._replicated.name)
-        self._decoded: dict[bytes, V] = {}  # by record
-        self._packed: dict[bytes, bytes] = {}  # the same for containers: each caller gets its own copy
+        self._decoded: dict[bytes, V] = {}  # immutable decoded values, keyed by record
+        self._packed: dict[bytes, bytes] = {}  # marshalled containers, so that each caller gets its own copy
 
     def _peek(self, key: Any) -> Any:
-        """The value; _ABSENT: there is none; _ASK: only the node can tell."""
+        """
+        Return the value of `key` from the local copy, `_ABSENT` if it is missing, or `_ASK` if the node thread must be
+        queried.
+        """
         local = self._local
         maps = local.maps
         if maps is None or (current_block.get() is not None and current_buffer(self._node)):
@@ -85,7 +92,7 @@ class _SequentialBase(_MapBase[K, V]):
             return self._decode_record(key, record)
 
     def _decode_record(self, key: K, record: bytes) -> V:
-        """Decode a value. Small ones are remembered: a second decoding would take most of the time of a read."""
+        """Decode the value in `record`. Small values are cached, because decoding dominates the cost of a local read."""
         packed = self._packed.get(record)
         if packed is not None:
             copy: V = marshal.loads(packed)
@@ -98,30 +105,32 @@ class _SequentialBase(_MapBase[K, V]):
             if _is_constant(value):
                 self._decoded[record] = value
             elif self._codec is CANONICAL:
-                with suppress(ValueError):  # it holds a date or the like
+                with suppress(ValueError):  # marshal cannot encode dates and similar types
                     self._packed[record] = marshal.dumps(cast(Any, value))
         return value
 
     def _revision_gen(self) -> OpGen[Revision]:
-        """Of what reads show now, so that a watch from here on misses nothing."""
-        yield from self._len_gen()  # the first read of all waits until this process has caught up
+        """Return the revision that local reads currently reflect, so that a watch started from it misses nothing."""
+        yield from self._len_gen()  # the very first read waits until this process has caught up
         return Revision(self._local.node.maps.context.index)
 
     def _wait_for_gen(
         self, key: K, predicate: Callable[[V], object] | Absent | None, timeout: float | None
     ) -> OpGen[V]:
         value = yield from super()._wait_for_gen(key, predicate, timeout)
-        with suppress(CoordError):  # the value came, whatever happens now
-            # Another member may have told it. The next read must show it, too.
+        with suppress(CoordError):  # the awaited value has arrived, so return it regardless
+            # The value may have come from another member, and the next local read must reflect it too.
             yield from reach_gen(self._local.node, self._local.name, (yield from revision_gen(self._node)))
         return value
 
     def age(self) -> float | None:
         """
-        How old the values may be that reads return now, in seconds. Asks nobody.
+        Return an upper bound, in seconds, on how stale the local copy is, or None if this process has not read anything
+        yet.
 
-        Everything that was committed so long ago is in them. While the cluster has a leader this is at most about a quarter of
-        `session_ttl`. Without one it grows, and reads go on. None: this process has read nothing yet.
+        Reads reflect everything that was committed at least that long ago. While the cluster has a leader, the age is
+        at most about a quarter of `session_ttl`. Without a leader the age keeps growing, but reads still succeed. This
+        method sends no request.
         """
         fresh_ms = self._local.fresh_ms
         return None if fresh_ms is None else (self._local.node.clock() - fresh_ms + 1) / 1000
@@ -129,19 +138,26 @@ class _SequentialBase(_MapBase[K, V]):
 
 class SequentialMap(_SequentialBase[K, V], Map[K, V]):
     """
-    The replicated map with fast reads of this process's own state. Made by `Cluster.map` with consistency="sequential".
+    A replicated map that serves fast reads from a copy in this process.
 
-    Reads are in the order of all changes, never go back, and see all writes through the same `Cluster`. A transaction or a
-    batch is seen as a whole. But they may be older than what others have written: see `age`. They need no request and go on
-    without a quorum. Only the first read of a process waits until it has caught up, at most for `request_timeout`.
+    Create one with `Cluster.map`::
 
-    Writes are those of every `Map`, and end when this process can read them. If that takes longer than `request_timeout`, they
-    raise CommitTimeout: the write has happened, and reads here do not show it yet. From the first sequential read on, this also
-    holds for writes through a linearizable handle of the map.
+        flags = cluster.map("flags", consistency="sequential")
+        flags["beta"] = True
+        print(flags["beta"])  # no network request
 
-    Each process keeps a copy of the whole map in memory, from the first use until the handle of the cluster is closed. While it
-    catches up after a long separation, there are two. If the map has no history, it is loaded anew after each change. There, a
-    watch may tell of a change a moment before reads show it.
+    Reads follow the order of the changes, never move backwards, and reflect all writes made through the same `Cluster`.
+    A transaction or batch becomes visible all at once. However, reads may lag behind the writes of other processes (see
+    `age`). They send no request and keep working without a quorum. Only a process's first read waits for the copy to
+    catch up, for at most `request_timeout`.
+
+    Writes work as in any `Map`, but return only when this process can read them. If that takes longer than
+    `request_timeout`, they raise CommitTimeout, which means that the write has happened but is not yet visible locally.
+    After the first sequential read, the same applies to writes through a linearizable `Map` of the same name.
+
+    Each process keeps a copy of the whole map in memory from the first use until the cluster object is closed, and
+    briefly keeps two copies while catching up after a long disconnection. A map without a history is reloaded after
+    every change, and a watch of such a map may report a change slightly before reads reflect it.
 
     .. versionadded:: 0.1
     """
@@ -152,7 +168,7 @@ class SequentialMap(_SequentialBase[K, V], Map[K, V]):
             return super().__getitem__(key)
         if value is _ABSENT:
             raise self._missing(key)
-        return value  # type: ignore[no-any-return]  # as `_decode` returns it
+        return value  # type: ignore[no-any-return]  # `_decode` has returned a V
 
     def get(
         self,
@@ -161,7 +177,10 @@ class SequentialMap(_SequentialBase[K, V], Map[K, V]):
         *,
         revision: int | None = None,
     ) -> V | DefaultOrNone:
-        """The value, or `default`. With a revision, the cluster is asked: see `Map.get`."""
+        """
+        Return the local value of `key`, or `default` if it is missing. With `revision`, query the cluster as `Map.get`
+        does.
+        """
         value = self._peek(key) if revision is None else _ASK
         if value is _ASK:
             return super().get(key, default, revision=revision)
@@ -174,7 +193,7 @@ class SequentialMap(_SequentialBase[K, V], Map[K, V]):
 
 class AsyncSequentialMap(_SequentialBase[K, V], AsyncMap[K, V]):
     """
-    `SequentialMap` for tasks. `get` and `contains` do not leave the task, as a rule.
+    The asyncio version of `SequentialMap`. `get` and `contains` normally return without suspending the task.
 
     .. versionadded:: 0.1
     """
@@ -186,13 +205,16 @@ class AsyncSequentialMap(_SequentialBase[K, V], AsyncMap[K, V]):
         *,
         revision: int | None = None,
     ) -> V | DefaultOrNone:
-        """The value, or `default`. With a revision, the cluster is asked: see `Map.get`."""
+        """
+        Return the local value of `key`, or `default` if it is missing. With `revision`, query the cluster as `Map.get`
+        does.
+        """
         value = self._peek(key) if revision is None else _ASK
         if value is _ASK:
             return await super().get(key, default, revision=revision)
         return default if value is _ABSENT else value
 
     async def contains(self, key: K) -> bool:
-        """Whether the key is there."""
+        """Return True if `key` exists in this process's copy of the map."""
         value = self._peek(key)
         return await super().contains(key) if value is _ASK else value is not _ABSENT

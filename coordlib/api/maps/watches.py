@@ -1,4 +1,4 @@
-"""Watches: all changes of some keys of a map, each once and in order. `core.feed` resumes them."""
+"""Watches, which deliver every change to a range of keys once and in order. `core.feed` resumes them after failures."""
 
 from __future__ import annotations
 
@@ -58,10 +58,13 @@ FETCH_BYTES: Final = 256 * 1024
 
 class Change(NamedTuple, Generic[K, V]):
     """
-    A change of one key. `coordlib.ABSENT` stands for no value: the key was removed, or was not there before.
+    A change to one key of a map, as reported by a watch.
 
-    All changes of one command or transaction have the same revision. `time` is the cluster's date, in UTC. It may go back,
-    so order by revision. `previous` is also ABSENT if it does not fit the map's `value_type` or codec: a warning says so.
+    `value` is `coordlib.ABSENT` if the key was removed, and `previous` is ABSENT if the key did not exist before.
+    `previous` is also ABSENT, and a warning is logged, if the old value does not match the map's `value_type` or codec.
+
+    All changes made by one command or transaction have the same revision. `time` is the cluster's time in UTC. It can
+    move backwards, so use `revision` to order changes.
     """
 
     revision: Revision
@@ -76,27 +79,31 @@ def only(key: bytes) -> Span:
 
 
 def revision_gen(node: Node) -> OpGen[Revision]:
-    """The present revision of the cluster: all writes that have returned have an earlier one, or this one."""
+    """Return the cluster's current revision, which is at least that of every write that has already returned."""
     _, revision = yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
     return Revision(revision)
 
 
 @lru_cache(maxsize=4)
 def _question(name: bytes, start: bytes, stop: bytes | None, since: int, skip: int = 0) -> bytes:
-    """Encode a question once for all watches of the same keys."""
+    """Encode a query for changes. The result is cached so that watches of the same keys can share it."""
     return Maps.changes.encode(name, since, start, stop, skip, None, FETCH_BYTES)
 
 
 class MapFeed(Feed):
-    """The changes of some keys of a map after a revision, as `Maps.changes` returns them. `found` has whole log entries."""
+    """
+    A feed of the changes to a range of keys after a given revision, in the format returned by `Maps.changes`.
+
+    `found` only ever contains the changes of complete log entries.
+    """
 
     def __init__(self, node: Node, name: bytes, span: Span, since: int) -> None:
         super().__init__(node, partial(_question, name, *span), since)
         self.name, self.span = name, span
-        self._partial: list[Any] = []  # the first changes of the next entry, which needs several pages
+        self._partial: list[Any] = []  # the changes received so far of an entry that spans several pages
 
     def move_to(self, revision: int, found: Iterable[Any] = ()) -> None:
-        """Go on after another revision."""
+        """Reposition the feed so that it delivers `found` and then continues after `revision`."""
         self.since, self.found, self._partial = revision, deque(found), []
 
     def _next_question(self) -> bytes:
@@ -109,7 +116,7 @@ class MapFeed(Feed):
 
 def _check_callable(function: object, name: str) -> None:
     if not callable(function):
-        raise UsageError(f"{name} is a function, for example `lambda x: x == 3`; got {function!r:.50}")
+        raise UsageError(f"{name} must be a function, for example `lambda x: x == 3`; got {function!r:.50}")
 
 
 def wait_for_gen(
@@ -120,7 +127,7 @@ def wait_for_gen(
     predicate: Callable[[V], object] | Absent | None,
     timeout: float | None,
 ) -> OpGen[V]:
-    """See `Map.wait_for`."""
+    """Wait until `key` exists and satisfies `predicate`, then return its value. This implements `Map.wait_for`."""
     if predicate is not None and not isinstance(predicate, Absent):
         _check_callable(predicate, "predicate")
     until_ms = deadline_of(node, timeout)
@@ -151,12 +158,12 @@ def wait_for_gen(
                     return value
         if node.clock() >= until_ms:
             raise WaitTimeout(
-                f"key {decode_key(key)!r} did not become what was waited for within {timeout:g} s"
+                f"key {decode_key(key)!r} did not reach the expected state within {timeout:g} s"
             )
 
 
 def _is_true(result: object) -> bool:
-    """Of the result of a predicate. An awaitable would always be true."""
+    """Convert a predicate's result to bool. Reject awaitables, which are always truthy."""
     if isawaitable(result):
         if iscoroutine(result):
             result.close()
@@ -167,21 +174,21 @@ def _is_true(result: object) -> bool:
 
 
 class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
-    """What `Watch` and `AsyncWatch` share."""
+    """The base class of `Watch` and `AsyncWatch`."""
 
     needs_loop: bool
     _feed: MapFeed
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
-    _told: set[K]  # keys whose removal the callback must hear of, even if the history has lost it
+    _told: set[K]  # keys reported to the callback, so that a reload can report their removal
     _gap = 0  # the revision before the last reload
-    _unfinished: Change[K, V] | None = None  # its callback has not returned, so a forked child repeats it
+    _unfinished: Change[K, V] | None = None  # its callback has not returned yet, so a forked child repeats it
 
     def __init__(
         self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]
     ) -> None:
         if since is not None and (type(since) is not int or since < 0):
-            raise UsageError(f"since is a revision, as `revision()` returns it; got {since!r}")
+            raise UsageError(f"since must be a revision, as returned by `revision()`; got {since!r}")
         super().__init__(node, MapFeed(node, encode_name(name, "map"), span, since or 0), False)
         self._since = since
         self._name = name
@@ -196,7 +203,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         return False
 
     def resume(self) -> None:
-        """Call back from now on, see `Background`."""
+        """Start or restart delivering changes to the callback. See `Background`."""
         raise NotImplementedError
 
     def __repr__(self) -> str:
@@ -205,10 +212,11 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     @property
     def revision(self) -> Revision:
         """
-        All changes up to this revision have been returned. To go on later, or in another process, watch `since` it.
+        The revision up to which all changes have been delivered. Pass it as `since` to resume later or in another
+        process.
 
-        It also rises while these keys do not change. The revision of the last change is no substitute: there may be more
-        changes at it.
+        It advances even while the watched keys do not change. Do not use the revision of the last change instead,
+        because further changes may share that revision.
         """
         try:
             _, revision, time_ms, *_ = self._found[0]
@@ -221,8 +229,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         present = int(commands.decode_reply(reply)[1])
         if self._since is not None and self._since > present:
             raise UsageError(
-                f"since={self._since} is in the future: the present revision is {present}. If it is from another cluster or "
-                "shard, read the map, and begin a new watch"
+                f"since={self._since} is in the future: the current revision is {present}. If it comes "
+                "from another cluster or shard, read the map and start a new watch"
             )
         return present if self._since is None else self._since
 
@@ -234,12 +242,17 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         return Change(Revision(revision), time, key, *self._values(key, new, old))
 
     def _values(self, key: K, new: bytes | None, old: bytes | None) -> tuple[V | Absent, V | Absent]:
-        """The value and the previous one. The change that repairs or removes an unreadable value must not be lost."""
+        """
+        Decode the new and previous values of `key`.
+
+        An unreadable previous value is returned as ABSENT, so that the change that repairs or removes it is still
+        delivered.
+        """
         value = ABSENT if new is None else self._decode(key, new)
         try:
             return value, ABSENT if old is None else self._decode(key, old)
         except ValueUnreadable as error:
-            self._warn("watch.unreadable", "a change comes without its previous value", error)
+            self._warn("watch.unreadable", "a change is delivered without its previous value", error)
             return value, ABSENT
 
     def _set_callbacks(
@@ -247,18 +260,20 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     ) -> None:
         if on_change is None:
             if on_reload is not None:
-                raise UsageError("on_reload needs on_change: an iteration raises RevisionCompacted instead")
+                raise UsageError(
+                    "on_reload needs on_change: iterating over a watch raises RevisionCompacted instead of reloading"
+                )
             return
         for name, function in (("on_change", on_change), ("on_reload", on_reload or on_change)):
             _check_callable(function, name)
             if iscoroutinefunction(function) and not self.needs_loop:
                 raise FlavourError(
-                    f"{name} is a coroutine function: watch an AsyncMap, or give a plain function"
+                    f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function"
                 )
         self._on_change, self._on_reload, self._told = on_change, on_reload, set()
 
     def _call_back_gen(self) -> OpGen[None]:
-        """Call back for each change, until the watch or the node ends."""
+        """Call `on_change` for each change until the watch or the node is closed."""
         is_compacted, stalled_at = False, None
         while not self._is_closed:
             try:
@@ -269,17 +284,19 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             except (ClusterClosed, ForkedError):
                 return
             except ValueUnreadable:
-                self._log("a change could not be read, and is left out")
+                self._log("a change could not be read and was skipped")
             except RevisionCompacted as error:
                 is_compacted = True
-                self._warn("watch.reloaded", "it has missed changes, and reports the present values", error)
+                self._warn(
+                    "watch.reloaded", "changes were missed, so the current values are reported instead", error
+                )
             except (NoQuorum, Overloaded) as error:
                 if stalled_at != self.revision:
-                    self._warn("watch.stalled", "it goes on when a member answers", error)
+                    self._warn("watch.stalled", "waiting until a member is reachable again", error)
                 stalled_at = self.revision
                 yield Pause(RETRY_SECONDS)
             except CoordError:
-                self._log("the watch has ended")
+                self._log("the watch has stopped because of an error")
                 return
             else:
                 if change is not None:
@@ -291,7 +308,10 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         (self._told.discard if change.value is ABSENT else self._told.add)(change.key)
 
     def _reload_gen(self) -> OpGen[None]:
-        """Put the present state in the place of the changes that the history has lost. Such changes have no time."""
+        """
+        Queue the map's current state as synthetic changes, without timestamps, to replace changes that the history has
+        dropped.
+        """
         feed, (start, stop) = self._feed, self._feed.span
         before = yield from revision_gen(self._node)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
@@ -306,12 +326,12 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         feed.move_to(revision, [(feed.name, revision, None, *item, None) for item in records.items()])
 
     def _call_gen(self, callback: Callable[[], object]) -> OpGen[None]:
-        """Call the application. Its error does not end the watch."""
+        """Run an application callback, logging any error so that it does not stop the watch."""
         try:
             yield Do(callback, partial(_call_in_task, callback))
         except GeneratorExit:
             raise
-        except BaseException as error:  # on a thread, sys.exit() or a cancellation would end only the watch
+        except BaseException as error:  # on a thread, sys.exit() or a cancellation would only stop the watch
             if self.needs_loop and not isinstance(error, Exception | SystemExit):
                 raise
             self._log("the callback failed")
@@ -336,29 +356,37 @@ async def _call_in_task(callback: Callable[[], object]) -> None:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise RuntimeError("the callback has awaited something that was cancelled") from error
+        raise RuntimeError("the callback awaited something that was cancelled") from error
 
 
 class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     """
-    The changes of some keys of a map, from `Map.watch`. For one thread at a time.
+    An iterator over the changes to some keys of a map. Only one thread may use it at a time.
 
-    `for change in watch` waits for the next change, until `close()` is called. It raises ClusterClosed when the cluster is
-    closed. After Ctrl-C or another error, the next iteration goes on after the last change that was returned. So does a forked
-    child, beside its parent; for an eventual map it gets a ForkedError.
+    Create a watch with `Map.watch`::
 
-    It raises RevisionCompacted if it was so slow that the map no longer keeps the next changes, or if a restore has lost the
-    revision `since`. Then read the map again, and begin a new watch. It raises NoQuorum if no member has answered for
-    `request_timeout`, at least 6 seconds.
+        with cluster.map("rates").watch("eur") as watch:
+            for change in watch:
+                print(change.value)
 
-    Python does not exit while a thread waits here, unless it is a daemon thread. `on_change=` makes one. Such a watch goes on
-    by itself: in a forked child from the child's first use of the cluster, and after `start()` of a cluster that was closed.
+    Iteration blocks until the next change arrives, and stops when `close()` is called. It raises ClusterClosed if the
+    cluster is closed. After Ctrl-C or another error, iterating again resumes after the last change that was returned. A
+    forked child resumes at the same point, independently of its parent, unless the map is eventual, in which case it
+    gets a ForkedError.
+
+    Iteration raises RevisionCompacted if the watch has fallen so far behind that the map no longer retains the next
+    changes, or if the revision `since` was lost in a restore. In that case, read the map again and start a new watch.
+    It raises NoQuorum if no member has answered for `request_timeout` or 6 seconds, whichever is longer.
+
+    Python does not exit while a non-daemon thread is waiting on a watch. A watch with `on_change=` runs on a daemon
+    thread, and resumes automatically when a forked child first uses the cluster or when a closed cluster is restarted
+    with `start()`.
 
     .. versionadded:: 0.1
     """
 
     needs_loop = False
-    _thread: threading.Thread | None = None  # calls back
+    _thread: threading.Thread | None = None  # runs the callbacks
 
     def _begin(
         self,
@@ -387,16 +415,19 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
 
 class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     """
-    `Watch` for tasks, from `AsyncMap.watch`. A cancelled task loses no change: the next iteration returns it.
+    The asyncio version of `Watch`, returned by `AsyncMap.watch`.
 
-    `watch()` sends the question for its start, and does not wait for the answer. Later writes through the same cluster wait
-    for it, so the watch sees them all. Before you tell another process to write, enter the watch with `async with`.
+    Cancelling the task loses no change, because the next iteration returns it.
+
+    `watch()` requests the starting revision without waiting for the reply. Later writes through the same cluster object
+    wait for that reply, so the watch sees all of them. To be sure of seeing another process's write, enter the watch
+    with `async with` before asking that process to write.
 
     .. versionadded:: 0.1
     """
 
     needs_loop = True
-    _task: asyncio.Task[None] | None = None  # calls back
+    _task: asyncio.Task[None] | None = None  # runs the callbacks
 
     def _begin(
         self,

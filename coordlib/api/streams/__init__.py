@@ -1,6 +1,6 @@
 """
-Event streams on the caller's side. The members' side is `coordlib.machine.streams`.
+The client side of event streams. The members' side is in `coordlib.machine.streams`.
 
-Begin with `stream`, whose `backends` send the requests. `events` encodes events, `subscriptions` follows new ones, and
-`aggregates` loads objects from them.
+Start with `stream`, whose `backends` send the requests. `events` encodes events, `subscriptions` follows new events,
+and `aggregates` rebuilds objects from their events.
 """

@@ -1,8 +1,9 @@
 """
-Aggregates: objects whose state follows from their events. Each has a stream of its own.
+Aggregates, which are objects whose state is derived from their events. Each aggregate has its own stream.
 
-A snapshot is an event in the same stream. It has the state before the events that are appended with it. So it can be neither
-newer than its stream nor differ from it, and loading reads one stream: from its end back to a snapshot.
+A snapshot is stored as an event in the same stream, and holds the state from just before the events that are appended
+with it. It can therefore never be ahead of its stream or disagree with it. Loading an aggregate reads a single stream,
+backwards from its end to the latest snapshot.
 """
 
 from __future__ import annotations
@@ -43,30 +44,40 @@ log = logging.getLogger("coordlib")
 _LOADED: Final = "the aggregate can be changed only in `with aggregates.edit(id)`, or in `update`"
 _IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
 SNAPSHOT: Final = "$snapshot"
-"""The type of the events that are snapshots. No method has such a name."""
+"""The event type of snapshots. It cannot clash with the name of a method."""
 
 CACHE_AFTER_EVENTS: Final = 10
-"""Loading keeps the state if it has applied so many events. To copy a state takes as long as to apply some."""
+"""The number of events that a load must apply before its result is cached. Copying a state costs as much as a few events."""
 
 
 @dataclass_transform()
 class Aggregate:
     """
-    The base of classes whose state follows from events.
+    The base class for objects whose state is derived from events.
 
-    The state is in fields, as in a dataclass. Each has a default, because an aggregate begins without events. Only methods
-    that are decorated with `coordlib.event` change it. An event is a fact, so check everything before you cause it.
+    Declare the state as fields, as in a dataclass, and change it only in methods decorated with `coordlib.event`::
 
-    The class takes two keyword arguments, `class Account(coordlib.Aggregate, category="account", schema=2)`:
+        class Account(coordlib.Aggregate):
+            balance: int = 0
 
-    * category: "account" makes the streams "account-alice" and so on. By default it is the name of the class.
-    * schema: Increase it when old events are applied differently than before. Then old snapshots are not used any more. This is
-      not necessary for a new upcaster, or when names, types or defaults of fields have changed, at any depth.
+            @coordlib.event
+            def deposited(self, amount: int) -> None:
+                self.balance += amount
+
+    Every field needs a default, because an aggregate starts with no events. An event records a fact, so do all
+    validation before you call its method.
+
+    A subclass accepts two keyword arguments, as in `class Account(coordlib.Aggregate, category="account", schema=2)`:
+
+    * category: The prefix of the stream names, so that "account" gives streams such as "account-alice". It defaults to
+      the name of the class.
+    * schema: Increase this number when you change how old events are applied, so that old snapshots are no longer used.
+      You do not need to when you add an upcaster, or change the names, types or defaults of fields at any depth.
 
     Attributes:
-        id: The name of its stream, without the category.
-        version: The version of its stream. 0: there are no events yet, or the stream is deleted.
-        position: That of its last event among the events of all streams. See `Projection.wait`.
+        id: The name of the aggregate's stream, without the category.
+        version: The version of the stream, or 0 if it has no events yet or has been deleted.
+        position: The position of the aggregate's last event among the events of all streams. See `Projection.wait`.
 
     .. versionadded:: 0.1
     """
@@ -79,21 +90,22 @@ class Aggregate:
     id: str
     version: int
     position: int
-    _caused: list[NewEvent]  # since it was loaded
-    _refusal: str  # why it can cause no events
-    _snapshot: list[NewEvent]  # of the state that was loaded, if one is due
+    _caused: list[NewEvent]  # the events recorded since it was loaded
+    _refusal: str  # why it cannot record events, or empty if it can
+    _snapshot: list[NewEvent]  # a snapshot of the loaded state, if one is due
 
     def __init_subclass__(cls, *, category: str = "", schema: int = 1) -> None:
         cls._category = category or cls.__name__
         cls._schema = schema
         if "-" in cls._category:
             raise UsageError(
-                f"the category {cls._category!r} has a '-', which ends the category in names of streams"
+                f"the category {cls._category!r} must not contain '-', which ends the category in a "
+                "stream's name"
             )
         dataclass(cls)
         for field in fields(cls):  # type: ignore[arg-type]  # it is a dataclass now
             if field.name in Aggregate.__slots__:
-                raise UsageError(f"{cls.__name__}.{field.name} has a meaning already: choose another name")
+                raise UsageError(f"{cls.__name__}.{field.name} is a reserved attribute: choose another name")
             if field.default is MISSING and field.default_factory is MISSING:
                 raise UsageError(
                     f"{cls.__name__}.{field.name} needs a default: an aggregate begins without events"
@@ -114,7 +126,7 @@ class Aggregate:
             f"it was called by {name}(), or after an error in {name}(). An event must not cause another one, and must not "
             "fail: check everything before"
         )
-        # The method gets what was stored, as it will whenever the aggregate is loaded.
+        # Apply the decoded event, so that the method gets the same arguments as it will on every later load.
         method.apply(self, method.type.decode(event))
         for attribute in vars(self):
             if attribute not in self.__dataclass_fields__:  # type: ignore[attr-defined]  # it is a dataclass
@@ -140,15 +152,16 @@ def _find_methods(kind: type[Aggregate]) -> dict[str, EventMethod[Any]]:
 
 
 methods_of: Callable[[Any], dict[str, EventMethod[Any]]] = cache(_find_methods)
-"""The events of a class of aggregates, by the name of their type."""
+"""Return the event methods of an aggregate class, keyed by the names of their event types."""
 
 
 def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     """
-    Apply stored events, the oldest first.
+    Apply stored events to `aggregate`, oldest first, and return the aggregate.
 
     Raises:
-        ValueUnreadable: The class has no such event, or its fields do not fit.
+        ValueUnreadable: The class does not declare one of the events, or an event's fields do not match its
+            declaration.
     """
     methods = methods_of(type(aggregate))
     aggregate._refusal = "an event must not cause another one"
@@ -166,14 +179,17 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
 
 
 def _fits_well(events: list[NewEvent]) -> bool:
-    """Whether one append can have these events, with room for their metadata."""
+    """Return True if `events` fit in a single append, with room to spare for their metadata."""
     limits = Limits()
     size_bytes = sum(len(event.data) for event in events)
     return len(events) <= limits.append_events_max and size_bytes <= limits.entry_size_bytes_max // 2
 
 
 def _copy(aggregate: A) -> A:
-    """`deepcopy`, which is slow for each item. So lists and dicts of immutable items are copied beforehand."""
+    """
+    Return a deep copy of `aggregate`. Lists and dicts of immutable items are copied directly, because `deepcopy` is
+    slow.
+    """
     copies = {
         id(part): part.copy()
         for part in vars(aggregate).values()
@@ -184,22 +200,22 @@ def _copy(aggregate: A) -> A:
 
 
 class _State(NamedTuple):
-    """An aggregate after an event of its stream."""
+    """The state of an aggregate immediately after a particular event in its stream."""
 
-    event: RecordedEvent  # not only its version: after a restore, another event may have that
+    event: RecordedEvent  # the whole event, because a restore can reuse its version
     snapshot: int  # the version of the newest snapshot
     aggregate: Any
 
 
 class _AggregatesBase(Generic[A]):
-    """What `Aggregates` and `AsyncAggregates` share."""
+    """The base class of `Aggregates` and `AsyncAggregates`."""
 
     def __init__(self, node: Node, kind: type[A], snapshot_every: int = 100, cache_size: int = 1000) -> None:
         self._node = node
         self._kind = kind
         self._snapshot_every = snapshot_every
         self._cache_size = cache_size
-        self._cache: dict[str, _State] = {}  # the last used one is last
+        self._cache: dict[str, _State] = {}  # least recently used first
         self._lock = threading.Lock()
         methods = methods_of(kind)  # raises if two events have the same type
         self._snapshots = Snapshots(kind, kind._schema, methods)
@@ -216,9 +232,12 @@ class _AggregatesBase(Generic[A]):
         return stream_shard(self._node, self._stream(id))
 
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
-        """Read back from the end to a known state, and apply the events since then."""
+        """
+        Load an aggregate by reading its stream backwards to a snapshot or cached state, and then applying the later
+        events.
+        """
         stream, cached = self._stream(id), self._cache.get(id)
-        events: list[RecordedEvent] = []  # the newest first
+        events: list[RecordedEvent] = []  # newest first
         revision = 0
         while True:
             before = events[-1].version if events else None
@@ -227,7 +246,7 @@ class _AggregatesBase(Generic[A]):
                 stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
             )
             revision = page.revision
-            if events and page.deleted >= events[0].version:  # meanwhile
+            if events and page.deleted >= events[0].version:  # the stream was deleted during the read
                 events = []
                 continue
             for event in page.events:
@@ -244,13 +263,16 @@ class _AggregatesBase(Generic[A]):
                 cached = None
 
     def _build(self, id: str, state: _State | None, events: list[RecordedEvent], refusal: str) -> A:
-        """Apply events, the newest first, to the aggregate of a state, or to a new one."""
+        """
+        Build an aggregate by applying `events` (listed newest first) to `state`, or to a new instance if `state` is
+        None.
+        """
         aggregate: A = state.aggregate if state else self._kind()
         aggregate.id = id
         replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
         if last := events[0] if events else state and state.event:
             snapshot = state.snapshot if state else events[-1].version - 1
-            # Without a position it is from a transaction, which may abort.
+            # An event without a position belongs to a transaction that may still abort, so do not cache its result.
             if len(events) >= CACHE_AFTER_EVENTS and last.position:
                 with suppress(Exception):  # it cannot be copied, so the next load applies the events again
                     self._keep(id, _State(last, snapshot, _copy(aggregate)))
@@ -259,14 +281,18 @@ class _AggregatesBase(Generic[A]):
                     data = self._snapshots.write(aggregate)
                     aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
                 except CoordError as error:
-                    log.warning("%r gets no snapshot, so loading it is slower: %s", last.stream, error)
+                    log.warning(
+                        "no snapshot of %r can be stored, so loading it will be slower: %s",
+                        last.stream,
+                        error,
+                    )
             aggregate.version, aggregate.position = last.version, last.position
         aggregate._refusal = refusal
         return aggregate
 
     def _keep(self, id: str, state: _State) -> None:
         with self._lock:
-            self._cache.pop(id, None)  # so that it comes last
+            self._cache.pop(id, None)  # move it to the end
             self._cache[id] = state
             if len(self._cache) > self._cache_size:
                 del self._cache[next(iter(self._cache))]
@@ -278,7 +304,7 @@ class _AggregatesBase(Generic[A]):
         if aggregate._caused:
             events = [*aggregate._snapshot, *aggregate._caused]
             if not _fits_well(events):
-                events = aggregate._caused  # a smaller append takes the snapshot
+                events = aggregate._caused  # leave the snapshot to a later, smaller append
             aggregate.version, aggregate.position = yield from streams_of(
                 self._shard(aggregate.id)
             ).append_gen(self._stream(aggregate.id), aggregate.version, events, None, metadata or {})
@@ -306,31 +332,40 @@ class _AggregatesBase(Generic[A]):
 
 class Aggregates(_AggregatesBase[A]):
     """
-    All aggregates of one class: see `Cluster.aggregates`. Any thread may use it.
+    A repository that loads and saves the aggregates of one class. It is thread-safe.
+
+    Create one with `Cluster.aggregates`, passing a subclass of `Aggregate`::
+
+        accounts = cluster.aggregates(Account)
+        with accounts.edit("alice") as account:
+            account.deposited(100)
+        print(accounts.get("alice").balance)
 
     .. versionadded:: 0.1
     """
 
     def get(self, id: str) -> A:
         """
-        The aggregate, to be read. Its `version` is 0 if it has no events, or if its stream is deleted.
+        Load an aggregate for reading. Its `version` is 0 if it has no events or its stream has been deleted.
 
         Raises:
-            ValueUnreadable: An event has a type that the class does not know, or its fields do not fit.
-            RevisionCompacted: Old events are no longer kept, and there is no snapshot since then.
+            ValueUnreadable: The class does not declare one of the events, or an event's fields do not match its
+                declaration.
+            RevisionCompacted: Old events have been dropped, and no later snapshot exists.
         """
         return self._shard(id).run(self._load_gen(id, _LOADED))
 
     @contextmanager
     def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
         """
-        Load the aggregate for a `with` block, and append the events that the block causes, all or none.
+        Load an aggregate for a `with` block, and atomically append the events that the block records.
 
-        An exception that leaves the block appends nothing. `metadata` is stored with each event.
+        If the block raises an exception, nothing is appended. `metadata` is stored with each event.
 
         Raises:
-            VersionConflict: Another event was appended since the block began. Nothing was changed.
-            CommitTimeout, LeadershipLost: No answer has come. It may have happened, or still may: read the aggregate again.
+            VersionConflict: Another event was appended after the block started. Nothing was changed.
+            CommitTimeout, LeadershipLost: The events may have been appended, or may still be. Read the aggregate again
+                to find out.
         """
         aggregate = self._shard(id).run(self._load_gen(id))
         yield aggregate
@@ -345,31 +380,35 @@ class Aggregates(_AggregatesBase[A]):
         metadata: Mapping[str, Any] | None = None,
     ) -> T:
         """
-        Load the aggregate, call `change` with it, and append the events. Returns what `change` returns.
+        Load an aggregate, pass it to `change`, append the recorded events, and return the result of `change`.
 
-        After a conflict all of it is done again with the new events, at most `retries` times. So `change` does nothing else.
+        After a conflict, the aggregate is reloaded and `change` is called again, up to `retries` times. `change` should
+        therefore have no other side effects.
 
         Raises:
-            VersionConflict: There were more conflicts than retries. Nothing was changed.
-            CommitTimeout, LeadershipLost: As of `edit`. It is not done again then.
+            VersionConflict: Every attempt ended in a conflict. Nothing was changed.
+            CommitTimeout, LeadershipLost: The outcome is unknown, as in `edit`. These errors are not retried.
         """
         return self._shard(id).run(self._update_gen(id, change, retries, metadata))
 
 
 class AsyncAggregates(_AggregatesBase[A]):
     """
-    `Aggregates` for tasks.
+    The asyncio version of `Aggregates`.
 
     .. versionadded:: 0.1
     """
 
     async def get(self, id: str) -> A:
-        """See `Aggregates.get`."""
+        """Load an aggregate for reading. See `Aggregates.get`."""
         return await self._shard(id).arun(self._load_gen(id, _LOADED))
 
     @asynccontextmanager
     async def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
-        """See `Aggregates.edit`."""
+        """
+        Load an aggregate for an `async with` block, and append the events that the block records. See
+        `Aggregates.edit`.
+        """
         aggregate = await self._shard(id).arun(self._load_gen(id))
         yield aggregate
         await self._shard(id).arun(self._save_gen(aggregate, metadata))
@@ -382,5 +421,5 @@ class AsyncAggregates(_AggregatesBase[A]):
         retries: int = 10,
         metadata: Mapping[str, Any] | None = None,
     ) -> T:
-        """See `Aggregates.update`. `change` is a plain function."""
+        """Load an aggregate, pass it to the plain function `change`, and append the events. See `Aggregates.update`."""
         return await self._shard(id).arun(self._update_gen(id, change, retries, metadata))

@@ -1,4 +1,4 @@
-"""Where a stream sends its requests: `ReplicatedStreams` to the cluster, `TransactionStreams` to the caller's transaction."""
+"""The backends of streams. `ReplicatedStreams` sends requests to the cluster, and `TransactionStreams` uses a transaction."""
 
 from __future__ import annotations
 
@@ -35,30 +35,30 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["Page", "ReplicatedStreams", "streams_of", "unpack"]
 
 SCHEMA: Final = "schema"
-"""The key in the metadata under which the version of an event's fields is stored."""
+"""The metadata key under which an event's schema version is stored."""
 
 _ID_MAX: Final = (1 << 128) - 1
 
 
 class Page(NamedTuple):
-    """Some events of a stream."""
+    """One page of events read from a stream, together with the state of the stream at that time."""
 
-    version: int  # of the stream. 0: it has had no event since its last delete
-    deleted: int  # the version up to which it is deleted
-    revision: int  # of the cluster, when the page was read
+    version: int  # the stream's version, or 0 if it has had no event since it was last deleted
+    deleted: int  # the version up to which the stream is deleted
+    revision: int  # the cluster's revision when the page was read
     is_more: bool
     events: list[RecordedEvent]
 
 
 class ReplicatedStreams:
-    """The event streams of the cluster."""
+    """The stream backend used outside transactions, which sends commands and queries directly to the cluster."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
 
     @property
     def _index(self) -> int:
-        """Of the shard. It is known after the first reply."""
+        """The index of the node's shard, which is only known after the first reply."""
         return self._node.index if isinstance(self._node, Shard) else 0
 
     def append_gen(
@@ -71,20 +71,21 @@ class ReplicatedStreams:
         guard: EncodedGuard = None,
     ) -> OpGen[tuple[int, int]]:
         """
-        Append events, and return version and position of the last one.
+        Append `events` to `stream`, and return the version and position of the last event.
 
         Args:
-            id: Of the append. If it was made before, the first result is returned. None: it is a new one.
+            id: The idempotency id of the append. If an append with this id has already succeeded, its result is
+                returned again. None generates a new id.
 
         Raises:
-            VersionConflict: The stream is not as expected.
+            VersionConflict: The stream is not at the expected version.
         """
         packed = _pack(stream, events, id, metadata)
         digest = 0 if id is None else _digest(events)
         try:
             return (yield from self._write_gen(stream, expected, packed, digest, guard))
         except (VersionConflict, LockLost, QuotaExceeded):
-            # The error would deny an earlier attempt that has succeeded.
+            # The error would be misleading if an earlier attempt with the same id has succeeded.
             where = (yield from self._find_gen(stream, expected, packed, digest)) if digest else None
             if where is None:
                 raise
@@ -100,7 +101,11 @@ class ReplicatedStreams:
     def _find_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int
     ) -> OpGen[tuple[int, int] | None]:
-        """Where an append has ended before. If its id is forgotten, the expected version still tells where to look."""
+        """
+        Return the version and position at which an earlier attempt of this append ended, or None if none is found.
+
+        If the cluster no longer remembers the id, the events are looked up at the expected version.
+        """
         body = Streams.receipt.encode(encode_name(stream, "stream"), events[0][0])
         known, version, position = yield from ask_gen(self._node, RequestKind.QUERY, body)
         if known == digest:
@@ -125,13 +130,13 @@ class ReplicatedStreams:
         revision: int = 0,
     ) -> OpGen[Page]:
         """
-        Some events between two versions. Deleted ones are left out.
+        Read a page of the events between the versions `after` and `before`, omitting deleted events.
 
         Args:
-            revision: Any member may answer that has reached it. 0: the leader answers.
+            revision: Allow any member that has reached this revision to answer. If it is 0, the leader answers.
 
         Raises:
-            RevisionCompacted: The first of them is no longer kept.
+            RevisionCompacted: The first requested event has been dropped.
         """
         body = Streams.read.encode(
             encode_name(stream, "stream"), after, before or UINT_MAX, is_backward, limit_events=limit
@@ -145,12 +150,15 @@ class ReplicatedStreams:
         return Page(version, deleted, revision, is_more, [unpack(event, index) for event in events])
 
     def newest_gen(self) -> OpGen[int]:
-        """The position of the newest event of all streams, or 0."""
+        """Return the position of the newest event in any stream, or 0 if there are no events."""
         spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
         return join(newest for _, newest, *_ in spans)
 
     def counts_gen(self, position: int) -> OpGen[tuple[int, int]]:
-        """A position and that of the newest event, both without the gaps of restores. So they can be subtracted."""
+        """
+        Return `position` and the newest event's position with the gaps left by restores removed, so they can be
+        subtracted.
+        """
         newest = 0
         spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
         for index, (_, last, *_, gaps) in enumerate(spans):
@@ -159,7 +167,7 @@ class ReplicatedStreams:
         return position, newest
 
     def check_position_gen(self, position: int) -> OpGen[None]:
-        """Raise RevisionCompacted if a restore has lost this position."""
+        """Raise RevisionCompacted if `position` was lost in a restore."""
         for index, part in enumerate(parts_of(position)[: (yield from count_gen(self._node))]):
             if part:
                 *_, gaps = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode(), to=index)
@@ -175,9 +183,10 @@ class ReplicatedStreams:
 
 class TransactionStreams(ReplicatedStreams):
     """
-    Streams inside a transaction. The versions that it has seen are conditions of the commit, and new events wait for it.
+    The stream backend used inside a transaction.
 
-    Stored events never change. So they are read as usual, up to that version.
+    New events are buffered until the commit, and each stream version that the transaction reads becomes a condition of
+    the commit. Because stored events never change, they are read in the usual way, up to that version.
     """
 
     def __init__(self, node: Node, buffer: WriteBuffer) -> None:
@@ -185,7 +194,10 @@ class TransactionStreams(ReplicatedStreams):
         self._buffer = buffer
 
     def _version_gen(self, question: Part) -> OpGen[tuple[int, int]]:
-        """The `version` and `deleted` of the stream's pages, without the events of this transaction."""
+        """
+        Return the stream's `version` and `deleted`, as in `Page`, ignoring the events that this transaction has
+        buffered.
+        """
         _, name, *_ = question
         version, deleted, *_ = yield from self._buffer.ask_gen(
             question, lambda version, deleted, *_: Streams.is_at.part(name, version, deleted)
@@ -193,14 +205,18 @@ class TransactionStreams(ReplicatedStreams):
         return version, deleted
 
     def _waiting(self, question: Part) -> list[Any]:
-        """The events that wait for the commit."""
+        """Return the events that this transaction has buffered for the stream."""
         written = self._buffer.written(question)
         return [] if written is None else written[2]
 
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
-        """Neither the position is known yet, nor the version if any one was expected: these are 0."""
+        """
+        Buffer an append and return its version and position.
+
+        The position is 0 because it is not known until the commit. So is the version if `expected` is ANY.
+        """
         name, id, last = encode_name(stream, "stream"), events[0][0], events[-1][0]
         question, receipt = _question(name), Streams.receipt.part(name, id)
         if digest:
@@ -219,7 +235,8 @@ class TransactionStreams(ReplicatedStreams):
             version = start + len(waiting) if waiting else version
             if expected not in (ANY, version) and not (expected == EXISTS and version):
                 raise VersionConflict(
-                    f"stream {stream!r} is at version {version} in this transaction, and another one was expected",
+                    f"stream {stream!r} is at version {version} in this transaction, but another version "
+                    "was expected",
                     version=version,
                 )
             count = len(waiting) + len(events)
@@ -265,18 +282,22 @@ class TransactionStreams(ReplicatedStreams):
 
 
 def _question(name: bytes) -> Part:
-    """A question about nothing but the version of a stream."""
+    """Build a query that reads only the version of the stream `name`."""
     return Streams.read.part(name, UINT_MAX)
 
 
 def streams_of(node: Node, within: WriteBuffer | None = None) -> ReplicatedStreams:
-    """The streams as the caller sees them, who may be in a transaction."""
+    """Return the stream backend for the caller, which depends on whether a transaction is active."""
     buffer = within or current_buffer(node)
     return ReplicatedStreams(node) if buffer is None else TransactionStreams(node, buffer)
 
 
 def _digest(events: Sequence[NewEvent]) -> int:
-    """Tells the events of an append from others. Never 0. Metadata may differ in a retry, as the id of a trace does."""
+    """
+    Return a non-zero hash of `events`, used to detect an id that is reused for different events.
+
+    Metadata is left out, because values such as trace ids may change when an append is retried.
+    """
     digest = blake2b(digest_size=7)
     for type, data, _ in events:
         digest.update(b"%a%d:%b" % (type, len(data), data))
@@ -286,12 +307,12 @@ def _digest(events: Sequence[NewEvent]) -> int:
 def _pack(
     stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]
 ) -> list[EventFields]:
-    """Events as the machine takes them. The first one has the id of the append."""
+    """Convert `events` to the format that the state machine expects. The first event is given the id of the append."""
     if SCHEMA in metadata:
-        raise UsageError(f"{SCHEMA!r} has a meaning already in the metadata: choose another key")
+        raise UsageError(f"{SCHEMA!r} is a reserved key in the metadata: choose another key")
     plain = encode_value(dict(metadata), "metadata") if metadata else b""
     first = id or uuid7()
-    # The numbers after a given id may be those of other appends.
+    # The numbers that follow a caller's id may be the ids of other appends, so derive a different base.
     numbers = first if id is None or len(events) == 1 else uuid5(id, stream)
     return [
         (
@@ -305,7 +326,7 @@ def _pack(
 
 
 def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
-    """An event as the shard with this index returns it. Its position gets the other parts of `others`."""
+    """Decode an event returned by the shard `index`. The other shards' parts of its position are taken from `others`."""
     event = _recorded(fields_of(stored))
     return event._replace(position=with_part(others, index, event.position)) if index or others else event
 

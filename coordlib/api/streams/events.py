@@ -1,9 +1,9 @@
 """
-Events as Python objects: how a type of events is declared, stored, and read after it has changed.
+Events as Python objects: how event types are declared, how events are stored, and how old versions of them are read.
 
-An event is an object of a class (`@event class OrderPlaced`), or the arguments of an aggregate's method (`@event def
-deposited(self, amount: int)`). Its fields are stored as those of values are: see `value_types`. A stored event keeps the name
-of its type and the version of its fields.
+An event is either an instance of a class (`@event class OrderPlaced`) or the arguments of an aggregate's method
+(`@event def deposited(self, amount: int)`). Its fields are stored in the same way as map values (see `value_types`).
+Each stored event records the name of its type and the schema version of its fields.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Upcaster = Callable[[dict[str, Any]], Mapping[str, Any]]
-"""Converts the fields of an old event to those of the next version."""
+"""A function that converts the fields of an old event to the next schema version."""
 
 _MARK: Final = "__coordlib_event__"
 
 
 class NewEvent(NamedTuple):
-    """An event that is to be appended."""
+    """An encoded event that has not been appended yet."""
 
     type: str
     data: bytes
@@ -61,7 +61,7 @@ class NewEvent(NamedTuple):
 
 
 class RecordedEvent(NamedTuple):
-    """An event in its stream."""
+    """An encoded event as stored in a stream, with its version, position and metadata."""
 
     type: str
     data: bytes
@@ -75,7 +75,7 @@ class RecordedEvent(NamedTuple):
 
 
 class Declaration(NamedTuple):
-    """The arguments of `event`."""
+    """The arguments that were passed to the `event` decorator."""
 
     name: str | None = None
     upcasters: tuple[Upcaster, ...] = ()
@@ -84,12 +84,12 @@ class Declaration(NamedTuple):
 
 class EventType:
     """
-    A type of events.
+    A declared event type, which encodes and decodes the events of one class.
 
     Attributes:
-        names: Under which its events are stored. New ones have the first name.
+        names: The type names under which its events may be stored. New events use the first name.
         content: The class of the events.
-        schema: The version of the fields: one more than there are upcasters.
+        schema: The current schema version, which is the number of upcasters plus one.
     """
 
     def __init__(self, content: type[Any]) -> None:
@@ -102,15 +102,19 @@ class EventType:
 
     def encode(self, event: Any) -> NewEvent:
         """
+        Encode `event` with the current type name and schema version.
+
         Raises:
-            UsageError: A field has another type than its declaration says.
+            UsageError: The value of a field does not match its declared type.
         """
         return NewEvent(self.names[0], self._codec.encode(event), self.schema)
 
     def decode(self, stored: NewEvent | RecordedEvent) -> Any:
         """
+        Decode a stored event, upcasting it first if it has an older schema version.
+
         Raises:
-            ValueUnreadable: It does not fit this type, or a later version of the program has written it.
+            ValueUnreadable: The event does not match this type, or was written by a newer version of the program.
         """
         data = stored.data
         if stored.schema > self.schema:
@@ -146,15 +150,15 @@ def _unreadable(stored: NewEvent | RecordedEvent, why: str) -> ValueUnreadable:
 
 
 type_of: Callable[[Any], EventType] = cache(EventType)
-"""The type of the events that are objects of a class."""
+"""Return the `EventType` of an event class."""
 
 
 def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]:
     """
-    The names of a type of events, and a function that returns what such an event tells.
+    Return the stored names of an event type, and a function that decodes the data of such an event.
 
     Args:
-        kind: A class of events, a method of an aggregate, or just a name. By the name alone, events are read as dicts.
+        kind: An event class, an aggregate's event method, or a type name. If it is a name, events are decoded as dicts.
     """
     if isinstance(kind, str):
         return (plain_name(kind),), lambda event: decode_value(event.data)
@@ -163,7 +167,7 @@ def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]
 
 
 class _EventOwner(Protocol):
-    """What an `EventMethod` needs from an `Aggregate`. The names are private because applications subclass it."""
+    """The part of `Aggregate` that `EventMethod` uses. The names are private because applications subclass `Aggregate`."""
 
     _category: ClassVar[str]
 
@@ -172,9 +176,10 @@ class _EventOwner(Protocol):
 
 class EventMethod(Generic[P]):
     """
-    An event whose fields are the arguments of an aggregate's method.
+    An aggregate's method that has been declared as an event. Its arguments are the fields of the event.
 
-    `account.deposited(100)` causes the event. `Account.deposited(100)` is the event, as an object.
+    Calling it on an instance, as in `account.deposited(100)`, records and applies the event. Calling it on the class,
+    as in `Account.deposited(100)`, only returns the event object.
     """
 
     _owner: type[_EventOwner]
@@ -201,14 +206,14 @@ class EventMethod(Generic[P]):
         return self if aggregate is None else partial(aggregate._cause, self)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """The event. Nothing happens to any aggregate."""
+        """Build and return the event object without changing any aggregate."""
         if self._is_whole:
             return inspect.signature(self._function).bind(None, *args, **kwargs).args[1]
         return self.type.content(*args, **kwargs)
 
     @cached_property
     def _fields(self) -> list[tuple[str, Any, Any]]:
-        """Name, type and default of each parameter."""
+        """The name, type and default of each of the method's parameters."""
         try:
             hints = get_type_hints(self._function)
         except NameError as error:
@@ -219,7 +224,7 @@ class EventMethod(Generic[P]):
         for parameter in list(inspect.signature(self._function).parameters.values())[1:]:
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
                 raise UsageError(
-                    f"{self.__name__} has the parameter {parameter}, and fields of events need names"
+                    f"{self.__name__} has the parameter {parameter}, but the fields of an event need names"
                 )
             default = MISSING if parameter.default is parameter.empty else parameter.default
             is_keyword = parameter.kind is parameter.KEYWORD_ONLY
@@ -229,13 +234,13 @@ class EventMethod(Generic[P]):
 
     @cached_property
     def _is_whole(self) -> bool:
-        """Whether the only argument is an event itself."""
+        """True if the method's only parameter is an instance of a declared event class, and so is itself the event."""
         kinds = [kind for _, kind, _ in self._fields]
         return len(kinds) == 1 and isinstance(kinds[0], type) and _MARK in vars(kinds[0])
 
     @cached_property
     def type(self) -> EventType:
-        """How it is stored."""
+        """The `EventType` that encodes and decodes this method's events."""
         if self._is_whole:
             if self._declared != Declaration():
                 raise UsageError(
@@ -246,7 +251,7 @@ class EventMethod(Generic[P]):
         return type_of(_mark(make_dataclass(name, self._fields, frozen=True), self._declared))
 
     def apply(self, aggregate: _EventOwner, event: Any) -> None:
-        """Let an aggregate change as the event says."""
+        """Apply `event` to `aggregate` by running the body of the method."""
         if self._is_whole:
             self._function(aggregate, event)
         else:
@@ -259,7 +264,7 @@ def _mark(content: type[T], declared: Declaration) -> type[T]:
 
 
 class _Declare(Protocol):
-    """Declares a class or a method as an event."""
+    """The decorator returned by `event(...)`, which declares a class or a method as an event."""
 
     @overload
     def __call__(self, target: type[T], /) -> type[T]: ...
@@ -284,18 +289,26 @@ def event(
 
 def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly: Sequence[str] = ()) -> Any:
     """
-    Declare an event: decorate a method of an `Aggregate`, or a dataclass, pydantic model or msgspec struct.
+    Declare a method of an `Aggregate`, or a dataclass, pydantic model or msgspec struct, as an event.
 
-    The arguments of the method are the event, and its body applies it. The body runs again whenever the aggregate is loaded. So
-    it only assigns to the aggregate, and depends on nothing else. A method whose only argument is an object of a declared class
-    has this object as its event.
+    ::
+
+        @coordlib.event
+        @dataclass
+        class OrderPlaced:
+            total: int
+
+    When you decorate a method, its arguments form the event and its body applies the event. The body runs again each
+    time the aggregate is loaded, so it must only assign to the aggregate and must not depend on anything else. If the
+    method's only argument is an instance of a declared event class, that instance is the event.
 
     Args:
-        name: The type's name, as stored: by default "Account.deposited", or the name of the class. Set it before you rename
-            the method or the class, or old events are not found.
-        upcasters: Functions that convert the fields of old events, as a dict. The first one makes version 2 from version 1, the
-            next one version 3, and so on. New events have the last version. Never remove one.
-        formerly: Other names under which such events are stored.
+        name: The stored name of the type. It defaults to the name of the class or, for a method, a name such as
+            "Account.deposited". Set it before you rename the method or class, or old events will not be recognised.
+        upcasters: Functions that upgrade the fields of old events, given as a dict. The first converts version 1 to
+            version 2, the second converts version 2 to version 3, and so on. New events use the latest version. Never
+            remove an upcaster.
+        formerly: Earlier names under which events of this type were stored.
 
     .. versionadded:: 0.1
     """

@@ -1,11 +1,13 @@
 """
-Snapshots of aggregates. A snapshot gives exactly the state that its events give, or it is not used.
+Snapshots of aggregates. A snapshot is only used if it reproduces exactly the state that replaying the events would.
 
-The fields are stored as a value (see `value_types`). A value only comes back equal, and later events can tell equal states
-apart. So a snapshot also has the order of each dict, and a state that would still come back different gets no snapshot.
+The fields are stored like a map value (see `value_types`). Decoding only guarantees an equal value, but later events
+could distinguish between equal states. A snapshot therefore also records the key order of each dict, and no snapshot is
+taken of a state that would still be restored differently.
 
-Disk: a snapshot is a dict. "class" is a hash of the structure of the class, "state" the encoded value. "orders" has a list for
-each dict in the state, in the order of `_walk`: the places that its keys have after decoding. It is empty if they are in order.
+Disk: a snapshot is a dict. "class" is a hash of the structure of the class, and "state" is the encoded value. "orders"
+has one list for each dict in the state, in the order of `_walk`, which gives the index of each key after decoding. The
+list is empty if the keys are already in order.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ __all__ = ["Snapshots"]
 
 
 class Snapshots:
-    """Writes and reads the snapshots of a class of aggregates, which has these `methods` by the types of their events."""
+    """The encoder and decoder for the snapshots of one aggregate class. `methods` maps event type names to its methods."""
 
     def __init__(self, kind: type, schema: int, methods: Mapping[str, EventMethod[Any]]) -> None:
         self._kind = kind
@@ -35,7 +37,7 @@ class Snapshots:
 
     @cached_property
     def _class(self) -> bytes:
-        """Changes with everything that the state of old events depends on, apart from the code of methods."""
+        """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
         upcast = sorted(
             (name, each.type.schema) for name, each in self._methods.items() if each.type.schema > 1
         )
@@ -43,10 +45,10 @@ class Snapshots:
 
     def write(self, aggregate: object) -> bytes:
         """
-        The data of a snapshot.
+        Encode the state of `aggregate` as the data of a snapshot event.
 
         Raises:
-            UsageError: The state cannot be stored, is too large, or would not come back exactly.
+            UsageError: The state cannot be stored, is too large, or would not be restored exactly.
         """
         state = self._codec.encode(aggregate)
         orders: list[list[int]] = []
@@ -67,7 +69,7 @@ class Snapshots:
         return encode_value({"class": self._class, "state": state, "orders": orders if any(orders) else []})
 
     def read(self, event: RecordedEvent) -> Any:
-        """The aggregate. None: another version of the class has written the snapshot."""
+        """Return the aggregate stored in a snapshot event, or None if a different version of the class wrote the snapshot."""
         stored = decode_value(event.data)
         if event.schema != self._schema or stored.get("class") != self._class:
             return None
@@ -81,7 +83,10 @@ class Snapshots:
 
 
 def _walk(value: Any, place: str = "the state") -> Iterator[tuple[str, Any]]:
-    """A value and all its parts, each with the name of its field. The caller may reorder a dict when it gets it."""
+    """
+    Yield (field name, object) for `value` and everything nested in it. The caller may reorder a dict when it is
+    yielded.
+    """
     yield place, value
     if isinstance(value, dict):
         for key, item in value.items():
@@ -96,7 +101,7 @@ def _walk(value: Any, place: str = "the state") -> Iterator[tuple[str, Any]]:
 
 
 def _attributes(value: Any) -> list[str] | None:
-    """Their names, also of those that are not declared. None: it is no object with fields."""
+    """Return the names of the attributes of `value`, including undeclared ones, or None if its type has no fields."""
     names = field_names(type(value))
     if names is None:
         return None
@@ -105,7 +110,7 @@ def _attributes(value: Any) -> list[str] | None:
 
 
 def _outline(value: Any) -> tuple[type, object]:
-    """What can be seen of a value without looking at the parts that `_walk` yields."""
+    """Return a shallow description of `value` for comparisons, leaving out the nested objects that `_walk` yields."""
     if isinstance(value, dict | list | tuple):
         return type(value), len(value)
     if isinstance(value, set | frozenset):

@@ -1,8 +1,9 @@
 """
-Event streams: events are appended, read, and never changed.
+Event streams, which are append-only sequences of immutable events.
 
-An event is an object of a class, such as a dataclass, or a pair of a type's name and a dict. `events` stores and reads it.
-The handles encode, ask a backend (see `backends`), and decode.
+An event is either an instance of a class, such as a dataclass, or a (type name, dict) pair. The `events` module
+converts events to and from their stored form. The classes in this module encode events, pass them to a backend (see
+`backends`), and decode the results.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _PLAIN: Final = dict | tuple | list | str | bytes | int | float | None
 
 
 class Appended(NamedTuple):
-    """Where the last of the appended events is: in its stream, and among the events of all streams."""
+    """The result of an append: the last event's version in its stream, and its position among the events of all streams."""
 
     version: int
     position: int
@@ -60,10 +61,10 @@ class Appended(NamedTuple):
 
 class Event:
     """
-    An event, as it was appended.
+    An event that has been read from a stream.
 
-    `data` is an object of the event's class if `types` had this class, and else a dict. It is decoded when it is first wanted:
-    then it raises ValueUnreadable if it does not fit the class.
+    `data` is an instance of the event's class if that class was listed in `types`, and a dict otherwise. It is decoded
+    on first access, which raises ValueUnreadable if the stored fields do not match the class.
 
     .. versionadded:: 0.1
     """
@@ -86,72 +87,76 @@ class Event:
 
     @property
     def data(self) -> Any:
-        """What was appended."""
+        """The payload of the event, as an instance of its class or as a dict."""
         if self._read is not None:
             self._data, self._read = self._read(self._recorded), None
         return self._data
 
     @property
     def type(self) -> str:
-        """The name of its type."""
+        """The name of the event's type."""
         return self._recorded.type
 
     @property
     def stream(self) -> str:
-        """The name of its stream."""
+        """The name of the stream that contains the event."""
         return self._recorded.stream
 
     @property
     def version(self) -> int:
-        """Its place in its stream, from 1 on."""
+        """The event's sequence number within its stream, starting at 1."""
         return self._recorded.version
 
     @property
     def position(self) -> int:
-        """Its place among the events of all streams. With shards it can have more than 64 bits: see docs/operate/shards.md."""
+        """
+        The event's position among the events of all streams. With shards, it can exceed 64 bits
+        (docs/operate/shards.md).
+        """
         return self._recorded.position
 
     @property
     def time(self) -> datetime:
-        """The cluster's time when it was appended, in UTC."""
+        """The time at which the event was appended, in UTC, according to the cluster's clock."""
         return datetime.fromtimestamp(self._recorded.time_ms / 1000, UTC)
 
     @property
     def id(self) -> UUID:
-        """Its identity, which a repeated append does not change."""
+        """The unique id of the event, which stays the same when an append is retried."""
         return UUID(bytes=self._recorded.id)
 
     @property
     def metadata(self) -> Mapping[str, Any]:
-        """What was appended beside the data."""
+        """The metadata that was stored with the event."""
         return self._recorded.metadata
 
     @property
     def schema(self) -> int:
-        """The version that its fields had when it was appended: see `coordlib.event`."""
+        """The schema version that the event's fields had when it was appended. See `coordlib.event`."""
         return self._recorded.schema
 
     def as_cause(self) -> dict[str, Any]:
         """
-        Metadata for the events that this one causes: `stream.append(..., metadata=event.as_cause())`.
+        Return metadata that marks new events as caused by this event: `stream.append(..., metadata=event.as_cause())`.
 
-        "causation_id" is the id of this event. "correlation_id" is the same for a whole chain of causes: the id of its first
-        event, unless that one had a "correlation_id" of its own.
+        "causation_id" is the id of this event. "correlation_id" is shared by a whole chain of events. It is the id of
+        the first event in the chain, unless that event had its own "correlation_id".
         """
         return {"causation_id": self.id, "correlation_id": self.metadata.get("correlation_id", self.id)}
 
 
 class Readers:
     """
-    Which types of events are wanted, and how they are read.
+    A filter that selects events by type, together with the decoder for each type.
 
     Args:
-        types: Classes of events, methods of aggregates, or names. None given: all, as dicts.
+        types: Event classes, event methods of aggregates, or type names. If it is empty, all events are selected and
+            are decoded as dicts.
     """
 
     def __init__(self, types: Sequence[Any]) -> None:
         if isinstance(types, str | type):
-            raise UsageError(f"types is a list of types of events; got {types!r}")
+            raise UsageError(f"types must be a list of event types; got {types!r}")
         self._by_name: dict[str, Callable[[RecordedEvent], Any]] = {}
         for kind in types:
             names, read = reader_of(kind)
@@ -166,31 +171,31 @@ class Readers:
         return not self._by_name or event.type in self._by_name
 
     def read(self, event: RecordedEvent) -> Event:
-        """A wanted event, for users."""
+        """Wrap a selected event in the `Event` object that applications receive."""
         return Event(event, self._by_name.get(event.type, self._read_dict))
 
 
 class _Reading:
-    """Reads page by page, up to the event that was the newest one at the beginning."""
+    """A paginated read of events, which stops at the event that was the newest when the read started."""
 
     def __init__(self, after: int, is_backward: bool, limit: int | None, types: Sequence[Any]) -> None:
         for what, number in (("after", after), ("limit", limit)):
             if number is not None and (type(number) is not int or number < 0):
-                raise UsageError(f"{what} is a number of events; got {number!r}")
+                raise UsageError(f"{what} must be a non-negative integer; got {number!r}")
         self._after = after
         self._before = UINT_MAX
         self._is_backward = is_backward
         self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)
         self._readers = Readers(types)
-        self._revision = 0  # of the last page. Any member that has reached it can return the next one
+        self._revision = 0  # of the last page; any member that has reached it can serve the next
         self._is_more = True
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
-        """Read a page, and move the bounds past it."""
+        """Read the next page and move the bounds past it."""
         raise NotImplementedError
 
     def next_gen(self) -> OpGen[list[Event]]:
-        """The next events. None of them: this is the end."""
+        """Return the next batch of selected events, or an empty list at the end."""
         readers = self._readers
         found: list[Event] = []
         while not found and self._is_more and self._left:
@@ -209,13 +214,14 @@ class _Reading:
 
 
 class _ReadingOne(_Reading):
-    """Reads one stream. The bounds are versions."""
+    """A paginated read of a single stream, whose bounds are versions."""
 
     def __init__(self, backend: ReplicatedStreams, stream: str, *how: Any) -> None:
         super().__init__(*how)
         self._backend = backend
         self._stream = stream
-        self._deleted: int | None = None  # the version up to which it was deleted at the first page
+        # The version up to which the stream was deleted, as of the first page.
+        self._deleted: int | None = None
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         version, deleted, self._revision, is_more, events = yield from self._backend.page_gen(
@@ -228,8 +234,9 @@ class _ReadingOne(_Reading):
         )
         if self._after > (last := version or deleted) and (yield from self._backend.was_restored_gen()):
             raise RevisionCompacted(
-                f"stream {self._stream!r} has no version {self._after}: it ends with {last}, and the cluster was restored. "
-                "What you have built from it may have events that are gone: build it anew",
+                f"stream {self._stream!r} has no version {self._after}: it ends with {last}, and the "
+                "cluster was restored. Anything that you have built from it may include events that were "
+                "lost, so rebuild it",
                 revision=self._after,
                 oldest=last + 1,
                 kept=last,
@@ -251,15 +258,18 @@ class _ReadingOne(_Reading):
 
 
 class ReadingAll(_Reading):
-    """Reads all streams, or those of a category. It reads shard after shard. The bounds are positions in one of them."""
+    """
+    A paginated read of all streams or of one category. It reads one shard at a time, with positions in that shard as
+    bounds.
+    """
 
     def __init__(self, node: Node, category: str | None, *how: Any) -> None:
         super().__init__(*how)
         self._node = node
         self._category = encode_category(category)
         self._count = self._left
-        self._position = self._after  # forward: with all events of the shards that were read
-        self.shards: list[int] = []  # still to be read; at the beginning, none means all
+        self._position = self._after  # when reading forwards, includes the shards already read
+        self.shards: list[int] = []  # the shards still to be read; initially, empty means all
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         if not self.shards:
@@ -281,12 +291,12 @@ class ReadingAll(_Reading):
             del self.shards[0]
             self._revision, self._is_more = 0, bool(self.shards)
             self._position = with_part(self._position, index, self._after)
-        self._count = min(8 * self._count, UINT_MAX)  # if this page is not enough, few events are wanted
+        self._count = min(8 * self._count, UINT_MAX)  # if this page was not enough, matching events are rare
         return [unpack(event, index, others) for event in events]
 
 
 def encode_category(category: str | None) -> bytes | None:
-    """Encode the category of streams. None stands for all streams."""
+    """Validate and encode a stream category. None, which selects all streams, is returned unchanged."""
     name = None if category is None else encode_name(category, "category")
     if name and b"-" in name:
         raise UsageError(f"a category is the part of a stream's name before the first '-'; got {category!r}")
@@ -294,7 +304,7 @@ def encode_category(category: str | None) -> bytes | None:
 
 
 class _StreamBase:
-    """What `Stream` and `AsyncStream` share."""
+    """The base class of `Stream` and `AsyncStream`."""
 
     def __init__(self, node: Node, name: str, *, within: WriteBuffer | None = None) -> None:
         encode_name(name, "stream")
@@ -320,12 +330,12 @@ class _StreamBase:
         guard: Guard | None,
     ) -> OpGen[Appended]:
         if type(expected) is not int or expected < EXISTS:
-            raise UsageError(f"expected is a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
+            raise UsageError(f"expected must be a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
         new = [_encode(event) for event in (events if type(events) is list else [events])]
         if not new:
             raise UsageError("there is no event to append")
         if id is not None and not isinstance(id, UUID):
-            raise UsageError(f"id is a UUID; got {id!r}")
+            raise UsageError(f"id must be a UUID; got {id!r}")
         guard_data = guard_of(guard, self._node)
         where = yield from self._backend.append_gen(self.name, expected, new, id, metadata or {}, guard_data)
         return Appended(*where)
@@ -346,9 +356,9 @@ class _StreamBase:
 
 
 def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpGen[None]:
-    """See `Cluster.keep_events`."""
+    """Set the event retention limits on every shard. This implements `Cluster.keep_events`."""
     if count is not None and (type(count) is not int or count < 1):
-        raise UsageError(f"count is the number of events to keep, 1 at least; got {count!r}")
+        raise UsageError(f"count is the number of events to keep, and must be at least 1; got {count!r}")
     age_ms = 0 if seconds is None else milliseconds(seconds, "seconds", high=AGE_MS_MAX)
     body = machine.Streams.retain.encode(count or 0, age_ms)
     yield from ask_each_gen(node, RequestKind.COMMAND, body)
@@ -360,21 +370,30 @@ def _encode(event: Any) -> NewEvent:
         return NewEvent(plain_name(name), encode_value(fields, "event"))
     if isinstance(event, _PLAIN):
         raise UsageError(
-            f"an event is an object of a class, such as a dataclass, or a pair of a type's name and a dict; got {event!r:.50}"
+            "an event must be an instance of a class, such as a dataclass, or a pair of a type's name "
+            f"and a dict; got {event!r:.50}"
         )
     return type_of(type(event)).encode(event)
 
 
 class Stream(_StreamBase):
     """
-    A stream of events. It begins with its first event, and need not be created.
+    An append-only stream of events. It comes into existence with its first event, so there is no need to create it.
 
-    Every method may raise NoQuorum and Overloaded: nothing happened. `append` and `delete` may raise CommitTimeout and
-    LeadershipLost: it may have happened, or still may. `append` raises QuotaExceeded if a member's disk is nearly full, and a
-    read raises EventDamaged if the members cannot repair an event.
+    Get a stream from `Cluster.stream`::
 
-    In a transaction of the same handle (see `Cluster.transaction`) `append` waits for the commit. The transaction conflicts
-    with others that append to a stream which it has read, or whose version it has expected.
+        order = cluster.stream("order-1")
+        order.append(("Paid", {"amount": 7}))
+        for event in order.read():
+            print(event.version, event.type, event.data)
+
+    Any method may raise NoQuorum or Overloaded, in which case nothing happened. `append` and `delete` may also raise
+    CommitTimeout or LeadershipLost, in which case the change may have taken effect or may still do so. `append` raises
+    QuotaExceeded if a member's disk is nearly full, and a read raises EventDamaged if the members cannot repair a
+    corrupt event.
+
+    Inside a transaction on the same cluster object (see `Cluster.transaction`), `append` is deferred until the commit.
+    If the transaction has read a stream or expected a version of it, it conflicts with other appends to that stream.
 
     .. versionadded:: 0.1
     """
@@ -389,28 +408,33 @@ class Stream(_StreamBase):
         guard: Guard | None = None,
     ) -> Appended:
         """
-        Append an event or a list of events: all of them or none. Returns where the last one is.
+        Atomically append an event or a list of events, and return the version and position of the last one.
 
-        One append may have 4,096 events of up to 1 MiB each, and 4 MiB in total. Anything larger raises `UsageError`.
+        An append can contain up to 4,096 events of at most 1 MiB each, and at most 4 MiB in total. Anything larger
+        raises `UsageError`.
 
-        In a transaction, the position is 0, because it is not known before the commit; and so is the version, unless one was
-        expected.
+        Inside a transaction, the returned position is 0 because it is not known until the commit. The version is also 0
+        unless you pass `expected`.
 
         Args:
-            events: Objects of classes, such as dataclasses; or pairs of a type's name and a dict: `("Paid", {"amount": 7})`.
-            expected: The version that the stream must have: that of the last event that you have read. NO_STREAM: it must
-                have no event. EXISTS: it must have one. ANY: it does not matter.
-            id: Of the append, and of its first event. Give one to repeat an append, for example after a CommitTimeout: if it
-                was made already, nothing is appended, and the first result is returned. The cluster remembers the last
-                50,000 ids, of all streams together. With an expected version an append is also found later, while its events
-                can be read. NoQuorum and Overloaded say nothing about earlier attempts: go on with the same id.
-            metadata: Stored with each event, for example who has caused it. Its keys are str.
-            guard: A grant. Nothing is appended unless the lock is still held by it.
+            events: Instances of classes such as dataclasses, or (type name, dict) pairs such as `("Paid", {"amount":
+                7})`.
+            expected: The version that the stream must have, which is normally that of the last event you read. Use
+                NO_STREAM to require a stream without events, EXISTS to require at least one event, or ANY to skip the
+                check.
+            id: The id of the append and of its first event. Pass an id so that you can safely retry, for example after
+                a CommitTimeout. If the append has already succeeded, nothing is appended and the original result is
+                returned. The cluster remembers the last 50,000 ids across all streams. If you pass an expected version,
+                an older append is also recognised for as long as its events can be read. NoQuorum and Overloaded do not
+                rule out that an earlier attempt succeeded, so keep retrying with the same id.
+            metadata: A mapping with str keys that is stored with each event, for example to record which user caused
+                it.
+            guard: The grant of a lock. Nothing is appended unless this grant still holds the lock.
 
         Raises:
-            VersionConflict: The stream has another version, which the error names. Nothing was appended.
-            StaleGrant: The guard did not hold; nothing was appended.
-            UsageError: Other events were appended to this stream with this id. Nothing was appended.
+            VersionConflict: The stream is at a different version, which the error reports. Nothing was appended.
+            StaleGrant: The guard no longer holds its lock. Nothing was appended.
+            UsageError: Different events were already appended to this stream with the same id. Nothing was appended.
         """
         return self._node.run(self._append_gen(events, expected, id, metadata, guard))
 
@@ -418,44 +442,49 @@ class Stream(_StreamBase):
         self, *, after: int = 0, backward: bool = False, limit: int | None = None, types: Sequence[Any] = ()
     ) -> Iterator[Event]:
         """
-        The events of the stream, the oldest first, up to the newest one at the beginning.
+        Iterate over the stream's events, oldest first, up to the event that was the newest when the read started.
 
-        They come in pages, so a long stream needs little memory.
+        Events are fetched in pages, so even a long stream needs little memory.
 
         Args:
-            after: Only events after this version.
-            backward: The newest ones come first.
-            limit: At most so many.
-            types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
+            after: Return only the events after this version.
+            backward: If True, return the newest events first.
+            limit: The maximum number of events to return.
+            types: Return only events of these types. Pass event classes to get instances, or type names to get dicts.
 
         Raises:
-            RevisionCompacted: The next event was dropped (see `Cluster.keep_events`), or the stream was deleted meanwhile.
-                To go on without these events, read `after=error.oldest - 1`. Or the cluster was restored, and the stream ends
-                before `after`. Versions can repeat after a restore, so store positions instead.
+            RevisionCompacted: The next event has been dropped (see `Cluster.keep_events`), or the stream was deleted
+                during the read. To skip the missing events, read again with `after=error.oldest - 1`. The error is also
+                raised if the cluster was restored and the stream now ends before `after`. Versions can be reused after
+                a restore, so store positions instead.
         """
         return self._reading(after, backward, limit, types).iterate(self._node)
 
     def version(self) -> int:
-        """The version of its last event, also if that was dropped. 0: there is no such stream, or it is deleted."""
+        """
+        Return the version of the last event, even if it has been dropped, or 0 if the stream does not exist or is
+        deleted.
+        """
         return self._node.run(self._version_gen())
 
     def delete(self, *, expected: int = ANY) -> int:
         """
-        Hide the events of the stream from all readers, and return the version that it had.
+        Hide the stream's events from all readers, and return the version that the stream had.
 
-        It then counts as NO_STREAM. Versions do not begin again: its next event has the one after the returned one.
+        The stream then matches NO_STREAM. Its versions do not restart, so the next event follows the returned version.
 
-        This erases no bytes. They stay on the disks, and in new backups, until `Cluster.keep_events` drops them.
+        No data is erased. The events remain on disk and in new backups until `Cluster.keep_events` drops them.
 
         Raises:
-            VersionConflict: The stream has another version. Nothing was changed.
+            VersionConflict: The stream is not at the expected version. Nothing was changed.
         """
         return self._node.run(self._delete_gen(expected))
 
 
 class AsyncStream(_StreamBase):
     """
-    `Stream` for tasks. A cancelled `append` may still happen, as after a CommitTimeout.
+    The asyncio version of `Stream`. A cancelled `append` may still take effect, just like one that raised
+    CommitTimeout.
 
     .. versionadded:: 0.1
     """
@@ -469,19 +498,19 @@ class AsyncStream(_StreamBase):
         metadata: Mapping[str, Any] | None = None,
         guard: Guard | None = None,
     ) -> Appended:
-        """See `Stream.append`."""
+        """Atomically append an event or a list of events. See `Stream.append`."""
         return await self._node.arun(self._append_gen(events, expected, id, metadata, guard))
 
     def read(
         self, *, after: int = 0, backward: bool = False, limit: int | None = None, types: Sequence[Any] = ()
     ) -> AsyncIterator[Event]:
-        """See `Stream.read`. For `async for`."""
+        """Return an asynchronous iterator over the stream's events. See `Stream.read`."""
         return self._reading(after, backward, limit, types).iterate_async(self._node)
 
     async def version(self) -> int:
-        """See `Stream.version`."""
+        """Return the version of the stream's last event, or 0 if there is none. See `Stream.version`."""
         return await self._node.arun(self._version_gen())
 
     async def delete(self, *, expected: int = ANY) -> int:
-        """See `Stream.delete`."""
+        """Hide the stream's events from all readers, and return the version that it had. See `Stream.delete`."""
         return await self._node.arun(self._delete_gen(expected))

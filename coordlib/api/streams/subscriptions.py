@@ -1,4 +1,4 @@
-"""Subscriptions: the past and future events of all streams, each once and in order. `core.feed` resumes them."""
+"""Subscriptions, which deliver past and future events of all streams once and in order. `core.feed` resumes them."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ def _question(category: bytes | None, types: tuple[str, ...], is_whole: bool, af
 
 class _SubscriptionBase(FeedIteratorBase[Event]):
     """
-    The base of all subscriptions.
+    The base class of all subscriptions.
 
     Args:
-        is_whole: After position 0 comes the very first event. False: the oldest one that is kept.
+        is_whole: If True, a subscription after position 0 must start with the very first event. If False, it starts
+            with the oldest event that is still retained.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         is_whole: bool = False,
     ) -> None:
         if after is not None and (type(after) is not int or after < 0):
-            raise UsageError(f"after is a position, as events and subscriptions have it; got {after!r}")
+            raise UsageError(f"after must be the position of an event or a subscription; got {after!r}")
         self._readers = Readers(types)
         name = encode_category(category)
         node, question = root_of(node), partial(_question, name, tuple(self._readers.names), is_whole)
@@ -57,9 +58,10 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     @property
     def position(self) -> int:
         """
-        All events up to this position have been returned. To go on later, or in another process, subscribe `after` it.
+        The position up to which all events have been delivered. Pass it as `after` to resume later or in another
+        process.
 
-        It also rises with events that are not wanted.
+        It also advances past events that the subscription filters out.
         """
         feed = self._feed
         if not feed.found:
@@ -73,7 +75,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         return join(decode_reply((yield query)))
 
     def _show(self, found: Any) -> Event:
-        # With the parts of the other shards, so that the application can go on after it.
+        # Include the other shards' parts in the position, so that the application can resume after this event.
         return self._readers.read(unpack(found, self._feed.index, self._feed.others))
 
 
@@ -96,15 +98,22 @@ class BatchSubscription(_SubscriptionBase):
 
 class Subscription(_SubscriptionBase, FeedIterator[Event]):
     """
-    The events of all streams, from `Cluster.subscribe`. For one thread at a time.
+    An iterator over the past and future events of all streams. Only one thread may use it at a time.
 
-    `for event in subscription` waits for the next event, until `close()` is called. It raises ClusterClosed when the cluster is
-    closed, and ForkedError in a forked child. After Ctrl-C or another error, the next iteration goes on after the last event
-    that was returned.
+    Create one with `Cluster.subscribe`::
 
-    It raises RevisionCompacted if `Cluster.keep_events` has dropped the next events: subscribe `after=error.oldest - 1`. It
-    does the same if a restore has lost the position `after`: then rebuild what you have made of the events.
-    It raises NoQuorum if no member has answered for `request_timeout`, at least 6 seconds.
+        with cluster.subscribe(after=0) as events:
+            for event in events:
+                print(event.stream, event.type, event.data)
+
+    Iteration blocks until the next event arrives, and stops when `close()` is called. It raises ClusterClosed if the
+    cluster is closed, and ForkedError in a forked child. After Ctrl-C or another error, iterating again resumes after
+    the last event that was returned.
+
+    Iteration raises RevisionCompacted if `Cluster.keep_events` has dropped the next events, in which case you can
+    subscribe again with `after=error.oldest - 1`. It raises the same error if the position `after` was lost in a
+    restore, and you should then rebuild anything derived from the events. It raises NoQuorum if no member has answered
+    for `request_timeout` or 6 seconds, whichever is longer.
 
     .. versionadded:: 0.1
     """
@@ -112,9 +121,10 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
 
 class AsyncSubscription(_SubscriptionBase, AsyncFeedIterator[Event]):
     """
-    `Subscription` for tasks, from `AsyncCluster.subscribe`. A cancelled task loses no event: the next iteration returns it.
+    The asyncio version of `Subscription`, returned by `AsyncCluster.subscribe`.
 
-    Without `after` it begins as an `AsyncWatch` does.
+    Cancelling the task loses no event, because the next iteration returns it. If `after` is omitted, the starting point
+    is determined in the same way as for an `AsyncWatch`.
 
     .. versionadded:: 0.1
     """
