@@ -1,20 +1,20 @@
-"""Raft without I/O: one member of one group as a value. This is its manual.
+"""An implementation of Raft without I/O, in which each member of a group is a plain object. This docstring is its manual.
 
-Where to begin: with `rawnode.RawNode`, which is all that callers use. Its parts own their fields:
+Start with `rawnode.RawNode`, which is the only interface that callers use. Each module owns its part of the state:
 
 ============  ============================================================================  ====================
 module        does                                                                          begin with
 ============  ============================================================================  ====================
-`rawnode`     votes for others, campaigns, roles; in which order writes and messages leave  `_answer_vote`
+`rawnode`     votes, campaigns and changes roles; orders writes and messages                `_answer_vote`
 `leader`      sends entries, counts acknowledgements, commits; exists while a node leads    `advance_commit`
-`follower`    takes entries and snapshots over from a leader, and acknowledges them         `handle_append`
-`log`         holds the entries and how far each has come; truncates conflicts              `RaftLog.merge`
-`election`    timers, votes received, the promise not to vote for others                    `ElectionState`
-`progress`    what the leader knows of each member, and what a quorum has reached           `ProgressTracker`
-`reads`       reads that wait for a quorum, and the leader's lease                          `ReadQueue`
+`follower`    accepts entries and snapshots from a leader, and acknowledges them            `handle_append`
+`log`         holds the entries and tracks their progress; truncates conflicts              `RaftLog.merge`
+`election`    tracks timers, received votes and the promise not to vote for others          `ElectionState`
+`progress`    tracks how much of the log each member, and a quorum, has stored              `ProgressTracker`
+`reads`       queues reads that wait for a quorum, and holds the leader's lease             `ReadQueue`
 ============  ============================================================================  ====================
 
-The caller owns the clock, the randomness, the disk, the network and the replicated machine. Its loop::
+The caller owns the clock, the randomness, the disk, the network and the replicated state machine. It runs this loop::
 
     node = RawNode(config, hard_state=..., snapshot=..., entries=..., random_ticks=..., now=clock())
     while True:
@@ -25,30 +25,30 @@ The caller owns the clock, the randomness, the disk, the network and the replica
         node.tick(clock())                      # read the clock after the last step
         while node.has_ready():
             ready = node.ready()
-            send(ready.messages)                # may leave before the disk
+            send(ready.messages)                # may be sent before the write
             write_and_sync(ready.hard_state, ready.entries, ready.snapshot)
-            send(node.persisted(ready))         # must not leave before the disk
+            send(node.persisted(ready))         # must not be sent before the write
             if ready.snapshot: restore_machine(ready.snapshot)
             apply(ready.committed)              # in order; then answer ready.reads
 
-The caller MUST
+The caller MUST:
 
-1. make each Ready durable before it calls `persisted`: `hard_state`, `entries` and the restart after `snapshot`, in
-   one atomic step or in this order. It must call `persisted` for every Ready, in order. Several may be outstanding,
-   so that the disk may work on its own thread.
-2. send the messages of `persisted` no earlier. Messages may be lost, repeated and reordered on the way. They must
-   not be altered, and `step` must be told their true sender.
-3. stop for good when a write fails. No promise depends on that write yet.
-4. restore the machine to `snapshot` before it applies `committed` of the same or a later Ready.
-5. step all waiting messages before it calls `tick`, and read the clock after that.
-6. answer a read of `reads` only when the machine has applied its read index. A read of `failed_reads` was not done.
-7. report the end of every transfer that `snapshots_wanted` asked for, with `report_snapshot`. It must step an
-   InstallSnapshot only when its file is complete and durable here.
-8. give `random_ticks` from a source that differs between members.
-9. call `report_reachable` when a follower has started anew, and step no message of its earlier run after that. The
-   follower may have lost entries that it had acknowledged, and commits nothing before it is probed.
+1. Make each Ready durable before calling `persisted`. Write `hard_state`, `entries` and the reset of the log after `snapshot`
+   either atomically or in that order. Call `persisted` for every Ready, in order. Several may be outstanding, so that the disk
+   can be written on a separate thread.
+2. Send the messages that `persisted` returns only after that call. Messages may be lost, duplicated or reordered in transit,
+   but they must not be altered, and `step` must be given their true sender.
+3. Stop permanently if a write fails. No promise depends on that write yet.
+4. Restore the state machine to `snapshot` before applying `committed` from the same or a later Ready.
+5. Step all waiting messages before calling `tick`, and read the clock only after that.
+6. Answer a read in `reads` only once the state machine has applied its read index. Reads in `failed_reads` were not performed.
+7. Call `report_snapshot` when each transfer requested by `snapshots_wanted` has finished or failed. Step an InstallSnapshot
+   only once its file is complete and durable on this node.
+8. Provide `random_ticks` from a source that differs between members.
+9. Call `report_reachable` when a follower has restarted, and step no messages from its previous run after that. The follower
+   may have lost entries that it had acknowledged, and commits nothing until it has been probed.
 
-docs/internals/divergence.md says where we differ from the paper, and why that is safe.
+docs/internals/divergence.md explains where this implementation differs from the paper, and why that is safe.
 
 Source: Ongaro, Ousterhout, "In Search of an Understandable Consensus Algorithm" (Raft), and Ongaro,
 "Consensus: Bridging Theory and Practice" (Thesis). The shape of the loop is etcd-io/raft's.

@@ -1,4 +1,4 @@
-"""Settings of a Raft node: ticks, sizes and counts. The caller decides how long a tick is (1 ms in production)."""
+"""The settings of a Raft node: ticks, sizes and counts. The caller defines the length of a tick (1 ms in production)."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ __all__ = ["RaftConfig"]
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
     """
-    Settings of one node in one group. All members of a group should have the same election ticks.
+    The settings of one node in a Raft group. All members of a group should use the same election timeouts.
 
     Raises:
-        ConfigError: A value is out of range or contradicts another; the message names both.
+        ConfigError: A value is out of range or conflicts with another value. The message names the settings involved.
     """
 
     node_id: str
     heartbeat_ticks: int = 50
-    idle_heartbeat_ticks: int = 0  # the longer interval while the leader sends nothing else; 0: none
+    idle_heartbeat_ticks: int = 0  # a longer interval for when the leader is idle; 0 disables it
     election_ticks_min: int = 300
     election_ticks_max: int = 600
-    append_size_bytes_max: int = 1 << 20  # of one AppendEntries; a larger entry travels alone
+    append_size_bytes_max: int = 1 << 20  # per AppendEntries; a larger entry is sent on its own
     append_entries_max: int = 1024
-    probe_size_bytes_max: int = 1 << 16  # of one AppendEntries to a follower whose log is not known yet
+    probe_size_bytes_max: int = 1 << 16  # per AppendEntries to a follower whose log is not known yet
     inflight_messages_max: int = 64
     inflight_size_bytes_max: int = 8 << 20
-    uncommitted_size_bytes_max: int = 32 << 20  # beyond: Overloaded
-    committed_entries_max: int = 4096  # in one Ready, so that a long log does not stall the caller
-    reads_pending_max: int = 100_000  # beyond: Overloaded
-    spare_batch_ticks: int = 0  # how long entries gather for a spare follower (see `leader`); 0: they do not
-    spare_batch_entries: int = 512  # a batch leaves early when it has this many
-    hedge_ticks: int = 4  # it also leaves when the commit index has been stuck for this long
+    uncommitted_size_bytes_max: int = 32 << 20  # proposals beyond this raise Overloaded
+    committed_entries_max: int = 4096  # per Ready, so that a long log does not stall the caller
+    reads_pending_max: int = 100_000  # reads beyond this raise Overloaded
+    spare_batch_ticks: int = 0  # how long to batch entries for a spare follower (see `leader`); 0 disables it
+    spare_batch_entries: int = 512  # a batch is sent early when it reaches this size
+    hedge_ticks: int = 4  # it is also sent when the commit index has been stuck for this long
     reads_by_lease: bool = False
-    drift_percent: int = 1  # by how much the rates of two members' clocks may differ; for leases only
+    drift_percent: int = 1  # how much the clock rates of two members may differ; only used for leases
 
     def __post_init__(self) -> None:
         if not self.node_id:
@@ -57,7 +57,7 @@ class RaftConfig:
                 raise ConfigError(f"{name} must be at least 1, not {getattr(self, name)}")
         if not 0 <= self.drift_percent <= 50:
             raise ConfigError(f"drift_percent must be in 0..50, not {self.drift_percent}")
-        # A follower may hear nothing for two intervals when one heartbeat is lost; three leave room.
+        # If one heartbeat is lost, a follower receives nothing for two intervals. The third is a safety margin.
         if self.election_ticks_min < 3 * self.heartbeat_ticks:
             raise ConfigError(
                 f"election_ticks_min ({self.election_ticks_min}) must be at least three times "
@@ -72,10 +72,10 @@ class RaftConfig:
     @property
     def lease_ticks(self) -> int:
         """
-        How long a leader relies on a quorum's promise not to vote, on its own clock.
+        How long a leader may rely on a quorum's promise not to vote, measured on its own clock.
 
-        Half of the time that drift alone would allow. The other half covers pauses that no clock shows, such as a
-        virtual machine that its host stops for a moment. Two ticks less, because each side may read its clock up to
-        a tick late. Heartbeats renew the lease often enough.
+        This is half of the time that clock drift alone would allow. The other half covers pauses that no clock reveals,
+        such as a virtual machine that is briefly suspended by its host. Two ticks are subtracted because each side may
+        read its clock up to one tick late. Heartbeats are frequent enough to keep renewing the lease.
         """
         return max(0, self.election_ticks_min * (100 - self.drift_percent) // 200 - 2)

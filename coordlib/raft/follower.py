@@ -1,9 +1,10 @@
-"""The follower's half of replication: take entries over from the leader, and acknowledge what is durable.
+"""
+The follower's side of replication, which accepts entries from the leader and acknowledges them once they are durable.
 
-`RawNode` has made sure that a message comes from the leader of the present term. An answer leaves after the entries
-that it acknowledges are durable. Committed entries are never truncated.
+`RawNode` has already checked that each message comes from the leader of the current term. A reply is sent only after
+the entries that it acknowledges are durable. Committed entries are never truncated.
 
-What must not live here: votes, timers, the choice of a leader.
+Votes, timers and the choice of a leader do not belong in this module.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ _CONFIGURATION = int(EntryKind.CONFIGURATION)
 
 class FollowerState:
     """
-    Handlers of a leader's messages.
+    The part of a Raft node that processes messages from the leader.
 
     Args:
-        after_write: Takes the answers. They leave when all that was decided so far is durable.
+        after_write: The list to which replies are added. They are sent once all state changes so far are durable.
     """
 
     def __init__(
@@ -41,12 +42,13 @@ class FollowerState:
         self._counters = counters
         self._after_write = after_write
         self.wants_commits = False  # see `AppendReply`
-        # The leader of `_verified_term` has shown, since this node started, that both logs are equal up to here.
+        # Since this node started, the leader of `_verified_term` has confirmed that the two logs match up to this
+        # index.
         self._verified_index = 0
         self._verified_term = 0
 
     def can_append(self, message: AppendEntries) -> bool:
-        """Whether the message makes sense: its entries are a piece of a log, and this node can read them."""
+        """Return True if `message` is well formed, meaning that its entries are consecutive and this node can decode them."""
         term, index, entry_term, commit, round_number, entries = message
         if index < 0 or not 0 <= entry_term <= term or commit < 0 or round_number < 0:
             return False
@@ -58,25 +60,28 @@ class FollowerState:
             if entry.kind == _CONFIGURATION:
                 try:
                     self._log.decode_configuration(entry.data)
-                except Exception:  # Justification: whatever the decoder objects to, a peer sent it
+                except Exception:  # Justification: any decoding error is caused by data from a peer
                     return False
         return True
 
     def handle_append(self, leader: str, message: AppendEntries) -> None:
         log = self._log
         prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
-        # This leader has all entries that are committed here (Leader Completeness), so nothing below the commit index
-        # is compared.
+        # The leader has every entry that is committed here (Leader Completeness), so there is no need to compare
+        # entries below the commit index.
         if prev_index >= log.commit_index and log.term_at(prev_index) != prev_term:
             self._reject(leader, message)
         elif log.merge(entries):
             index, term = (entries[-1].index, entries[-1].term) if entries else (prev_index, prev_term)
             self._acknowledge(leader, message.term, message.round, prev_index, index, term)
-            # This message commits only entries that it has shown to match (Raft Fig. 2, step 5).
+            # Commit only the entries that this message has shown to match (Raft Fig. 2, step 5).
             log.commit_to(min(message.commit, index))
 
     def _reject(self, leader: str, message: AppendEntries) -> None:
-        """Say where the logs may still agree: the hint skips all entries of later terms at once."""
+        """
+        Reject `message` with a hint about where the logs may still match. The hint skips all entries of later terms at
+        once.
+        """
         log = self._log
         hint = log.last_with_term_at_most(message.prev_index, message.prev_term)
         # The committed prefix is shared with every leader, so the search never needs to go below it.
@@ -90,9 +95,9 @@ class FollowerState:
         self, leader: str, term: int, round_number: int, prev_index: int, index: int, index_term: int
     ) -> None:
         """
-        Acknowledge the entries that the message has shown to match, never the whole log (CCF #6016).
+        Acknowledge only the entries that the leader's message has shown to match, never the whole log (CCF #6016).
 
-        Committed entries are known to match without being shown.
+        Committed entries are always known to match.
         """
         log, after_write = self._log, self._after_write
         if index < log.commit_index:
@@ -111,7 +116,7 @@ class FollowerState:
                 and last.term == term
                 and last.match_index <= index
             ):
-                after_write.pop()  # several messages in one round are answered by one
+                after_write.pop()  # one reply covers several messages in the same round
                 round_number = max(round_number, last.round)
         reply = AppendReply(
             term, round_number, True, prev_index, index, index_term, log.last_index, self.wants_commits
@@ -120,8 +125,8 @@ class FollowerState:
 
     def handle_heartbeat(self, leader: str, message: Heartbeat) -> None:
         log = self._log
-        # The leader counts on entries that this node has acknowledged. But the disk may have lost them since, and have
-        # older ones in their place. So only verified entries are committed.
+        # The leader relies on the entries that this node has acknowledged, but the disk may since have lost them and
+        # hold older entries in their place. Therefore, commit only verified entries.
         if message.term == self._verified_term:
             log.commit_to(min(message.commit, self._verified_index))
         if message.commit > log.last_index:
@@ -132,12 +137,15 @@ class FollowerState:
             )
 
     def handle_install_snapshot(self, leader: str, message: InstallSnapshot) -> None:
-        """The snapshot's file is complete and durable here; make the log go on after it."""
+        """
+        Make the log continue after a snapshot from the leader. The snapshot's file must already be complete and
+        durable.
+        """
         log, meta = self._log, message.meta
         if meta.index <= log.commit_index:
             self._counters["snapshots_ignored"] += 1
         elif log.term_at(meta.index) == meta.term:
-            # The log has all that the snapshot stands for: keep it, its suffix included (Raft §7), and go forward.
+            # The log already has all the entries that the snapshot covers, so keep it, including its suffix (Raft §7).
             log.commit_to(meta.index)
         else:
             self._counters["snapshots_installed"] += 1

@@ -1,4 +1,5 @@
-"""The log in memory, and how far its entries have come: to the disk, to a quorum, to the machine.
+"""
+The in-memory log, which tracks how far its entries have been written to disk, committed and applied.
 
 ::
 
@@ -7,7 +8,7 @@
 
     applying_index <= commit_index <= last_index
 
-What must not live here: votes, leaders, the decision that an entry is committed.
+Votes, leaders and the decision to commit an entry do not belong in this module.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ __all__ = ["ENTRY_OVERHEAD_BYTES", "ConfigurationDecoder", "RaftLog"]
 ConfigurationDecoder = Callable[[bytes], Configuration]
 
 ENTRY_OVERHEAD_BYTES = 24
-"""Counted for each entry beside its data: about the size of term, index, kind and framing on the wire."""
+"""The size counted for each entry in addition to its data. It approximates the term, index, kind and framing on the wire."""
 
 _CONFIGURATION = int(EntryKind.CONFIGURATION)
 
@@ -35,9 +36,10 @@ def _entry_term(entry: Entry) -> int:
 
 class RaftLog:
     """
-    The entries after the last compaction, and the newest snapshot of the machine.
+    The log entries since the last compaction, and the metadata of the state machine's newest snapshot.
 
-    `start_index` may be below `snapshot.index`: entries are kept for followers that are a little behind.
+    `start_index` may be lower than `snapshot.index`, because some entries are kept for followers that are slightly
+    behind.
     """
 
     def __init__(
@@ -48,17 +50,18 @@ class RaftLog:
         counters: Counter[str],
     ) -> None:
         """
-        Take over the recovered log. All of it is durable.
+        Initialise the log from recovered state, all of which must be durable.
 
         Args:
-            snapshot: The newest durable one; index 0 and term 0 with the first configuration if none.
-            entries: Consecutive. They may begin before the snapshot (kept for followers) and must not
-                begin later than right after it. If they contradict the snapshot or end before it, a crash
-                came between the snapshot and the log that restarts after it, and they are dropped. Storage
-                must drop them too, or the next entries would follow a gap.
+            snapshot: The newest durable snapshot or, if there is none, index 0 and term 0 with the initial
+                configuration.
+            entries: Consecutive entries. They may start before the snapshot (if they were kept for followers), but no
+                later than immediately after it. If they contradict the snapshot or end before it, the node crashed
+                between storing the snapshot and resetting the log, and they are dropped. The storage layer must drop
+                them too, or the next entries would follow a gap.
 
         Raises:
-            InvariantViolation: There is a gap between the snapshot and the entries, or within these.
+            InvariantViolation: There is a gap between the snapshot and the entries, or within the entries.
         """
         self.decode_configuration = decode_configuration
         self._counters = counters
@@ -85,17 +88,17 @@ class RaftLog:
         self._entries = kept
         self.last_index = self.writing_index = self.stable_index = index
         self.last_term = term
-        # Counts truncations of entries that were already given to the disk. See `stable_to`.
+        # The number of truncations of entries that had already been handed to the disk. See `stable_to`.
         self.rewrites = 0
         self.commit_index = self.applying_index = snapshot.index
-        self.restored: SnapshotMeta | None = None  # the caller has not yet been told to restore this one
+        self.restored: SnapshotMeta | None = None  # a snapshot that the next Ready must pass to the caller
         # Invariant: ascending by index; the first is in force at `start_index` or from the snapshot on.
         self._configurations: list[tuple[int, Configuration]] = [(snapshot.index, snapshot.configuration)]
-        # The newest one in the log, which is in force from the moment it was appended (Thesis §4.1).
+        # The newest configuration in the log, which takes effect as soon as it is appended (Thesis §4.1).
         self.configuration = snapshot.configuration
         self._note_configurations([entry for entry in kept if entry.index > snapshot.index])
 
-    # -- looking
+    # -- reading
 
     @property
     def configuration_index(self) -> int:
@@ -103,11 +106,11 @@ class RaftLog:
 
     @property
     def previous_configuration(self) -> Configuration:
-        """The one before the newest, or the newest if the log knows no other."""
+        """The second newest configuration, or the newest if the log has only one."""
         return self._configurations[max(0, len(self._configurations) - 2)][1]
 
     def configuration_at(self, index: int) -> Configuration:
-        """The one in force at `index`, which is not below the snapshot's."""
+        """Return the configuration that is in force at `index`, which must not be below the snapshot's index."""
         found = self._configurations[0][1]
         for position, configuration in self._configurations:
             if position > index:
@@ -116,7 +119,7 @@ class RaftLog:
         return found
 
     def term_at(self, index: int) -> int:
-        """The term of the entry at `index`; -1, which no entry has, when it is compacted or not there yet."""
+        """Return the term of the entry at `index`, or -1 if that entry has been compacted or does not exist yet."""
         if index == self.last_index:
             return self.last_term
         offset = index - self.start_index - 1
@@ -127,12 +130,15 @@ class RaftLog:
         return self._entries[offset].term
 
     def slice(self, after: int, to: int) -> list[Entry]:
-        """Entries with after < index <= to; none of them compacted."""
+        """Return the entries with `after < index <= to`, none of which may have been compacted."""
         start = self.start_index
         return self._entries[after - start : to - start]
 
     def slice_bounded(self, after: int, count_max: int, size_bytes_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Entries after `after` within the bounds, but always one if there is one; and their size."""
+        """
+        Return the entries after index `after` that fit the limits, and their size. One entry is returned even if too
+        large.
+        """
         offset = after - self.start_index
         entries = self._entries[offset : offset + count_max]
         size = 0
@@ -144,12 +150,12 @@ class RaftLog:
         return tuple(entries), size
 
     def size_bytes(self, after: int, to: int) -> int:
-        """The size of these entries, for limits."""
+        """Return the total size of the entries with `after < index <= to`, including their overhead."""
         entries = self.slice(after, to)
         return sum([len(entry[3]) for entry in entries]) + ENTRY_OVERHEAD_BYTES * len(entries)
 
     def count_before(self, index: int, count_max: int, size_bytes_max: int) -> int:
-        """How many of the last entries up to `index` are within the bounds."""
+        """Return how many entries, counting backwards from `index`, fit within the count and size limits."""
         entries = self.slice(max(self.start_index, index - count_max), index)
         size = 0
         for count, entry in enumerate(reversed(entries)):
@@ -160,9 +166,10 @@ class RaftLog:
 
     def last_with_term_at_most(self, index: int, term: int) -> int:
         """
-        The last position not above `index` whose term is not above `term`; `start_index` at the least.
+        Return the highest index up to `index` whose term is at most `term`. The search stops at `start_index`.
 
-        Terms never fall along a log, so this is where a log that has `term` at `index` may still agree.
+        Terms never decrease along a log, so this is the last point at which a log that has `term` at `index` could
+        match this one.
         """
         index = min(index, self.last_index)
         if index <= self.start_index:
@@ -173,7 +180,7 @@ class RaftLog:
     # -- changing
 
     def append(self, entry: Entry) -> None:
-        """Append one entry of the leader itself."""
+        """Append an entry that this node has created as the leader."""
         if entry.kind == _CONFIGURATION:
             self._note_configurations([entry])
         self._entries.append(entry)
@@ -182,12 +189,14 @@ class RaftLog:
 
     def merge(self, entries: Sequence[Entry]) -> bool:
         """
-        Take the new ones of a leader's entries, which follow on an entry that both logs have.
+        Add the leader's entries that this log lacks. They must follow an entry that both logs have.
 
-        Truncates only at a real conflict, never because a message is shorter than the log (CCF #5674).
+        The log is truncated only at a real conflict, and never just because the message ends before the log does (CCF
+        #5674).
 
         Returns:
-            False, and nothing changed: an entry contradicts a committed one. So safety was lost elsewhere.
+            False if an entry contradicts a committed one, which means that safety was violated elsewhere. The log is
+            then unchanged.
         """
         for position, entry in enumerate(entries):
             index = entry.index
@@ -213,7 +222,7 @@ class RaftLog:
                 self._configurations.append((entry.index, self.configuration))
 
     def _truncate(self, index: int) -> None:
-        """Drop the entries from `index` on, with their configurations. None of them is committed."""
+        """Remove the entries from `index` onwards, along with their configurations. None of them may be committed."""
         del self._entries[index - self.start_index - 1 :]
         self.last_index = index - 1
         self.last_term = self._entries[-1].term if self._entries else self.start_term
@@ -226,33 +235,33 @@ class RaftLog:
             self.stable_index = min(self.stable_index, index - 1)
 
     def commit_to(self, index: int) -> None:
-        """Note that the entries up to `index` are committed. Never falls."""
+        """Mark the entries up to `index` as committed. The commit index never decreases."""
         if index > self.commit_index:
             if index > self.last_index:
                 invariant(False, "commit %d past the log's %d", index, self.last_index)
             self.commit_index = index
 
     def take_unwritten(self) -> list[Entry]:
-        """The entries that were not yet given to the disk. From now on they were."""
+        """Return the entries that have not been handed to the disk yet, and mark them as being written."""
         entries = self._entries[self.writing_index - self.start_index :]
         self.writing_index = self.last_index
         return entries
 
     def take_committed(self, count_max: int) -> list[Entry]:
-        """The next committed entries that were not yet given to the machine. From now on they were."""
+        """Return up to `count_max` committed entries that have not been applied yet, and mark them as being applied."""
         first = self.applying_index - self.start_index
         self.applying_index = min(self.commit_index, self.applying_index + count_max)
         return self._entries[first : self.applying_index - self.start_index]
 
     def stable_to(self, entry: Entry, rewrites: int) -> None:
         """
-        Note that all entries that were written up to this one are durable.
+        Mark all written entries up to and including `entry` as durable.
 
         Args:
-            rewrites: As it was when the entry was given to the disk. If there was a truncation since, this
-                acknowledgement is ignored, even if the log has (term, index) again: on the disk, the truncated
-                entries may still come in between (the ABA race). The write after the truncation will be
-                acknowledged, and covers all that is before it.
+            rewrites: The value of `self.rewrites` when the entry was handed to the disk. If the log has been truncated
+                since, this acknowledgement is ignored even if the log contains the same (term, index) again, because
+                the disk may still write the replaced entries in between (the ABA race). The write that follows the
+                truncation will be acknowledged separately, and covers everything before it.
         """
         if rewrites == self.rewrites and entry.index > self.stable_index:
             if self._entries[entry.index - self.start_index - 1].term != entry.term:
@@ -260,7 +269,7 @@ class RaftLog:
             self.stable_index = entry.index
 
     def compact(self, meta: SnapshotMeta, start_index: int) -> None:
-        """Note a newer snapshot of the machine; drop the log up to `start_index`, as far as it is durable."""
+        """Record a newer snapshot of the state machine, and discard the durable entries up to `start_index`."""
         start_index = min(start_index, meta.index, self.stable_index)
         self.snapshot = meta
         if start_index > self.start_index:
@@ -272,7 +281,7 @@ class RaftLog:
         self.configuration = self._configurations[-1][1]
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Forget all entries: the log goes on after a snapshot that a leader sent. Its file is durable."""
+        """Discard all entries and restart the log after a snapshot from the leader, whose file must already be durable."""
         self._entries = []
         self.snapshot = self.restored = meta
         self.start_index = self.last_index = self.writing_index = self.stable_index = meta.index

@@ -1,12 +1,14 @@
-"""The messages between Raft nodes, and the entries of a log. Data only: no behaviour, no encoding.
+"""
+The messages that Raft nodes exchange, and the entries of the log. This module contains no behaviour or encoding.
 
-They are NamedTuples: immutable, cheap to make, equal by value, and encoded as a CBOR array without a change. No
-message carries its sender, because the receiver knows it from the authenticated connection.
+The messages are NamedTuples, which are immutable, cheap to create, compared by value, and directly encodable as CBOR
+arrays. A message does not include its sender, because the receiver gets that from the authenticated connection.
 
-Wire: the order and meaning of fields is part of the wire format; see docs/internals/formats.md.
+Wire: the order and meaning of the fields are part of the wire format. See docs/internals/formats.md.
 """
 
-# No `from __future__ import annotations`: each process would compile the annotation of each field at its start.
+# `from __future__ import annotations` is omitted, because every process would then compile each field's annotation at
+# start-up.
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 
@@ -45,14 +47,18 @@ class Entry(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """What must be durable before any message that depends on it leaves (Raft Fig. 2, persistent state)."""
+    """The term and vote, which must be durable before any message that depends on them is sent (Raft Fig. 2)."""
 
     term: int
-    vote: str  # "" = none
+    vote: str  # empty if the node has not voted
 
 
 class Configuration(NamedTuple):
-    """The members. `outgoing`: only in joint consensus (Thesis §4.3). Names sorted, no duplicates."""
+    """
+    The membership of a Raft group, as sorted tuples of unique names.
+
+    `outgoing` holds the old voters during joint consensus (Thesis §4.3), and is empty otherwise.
+    """
 
     voters: tuple[str, ...]
     learners: tuple[str, ...] = ()
@@ -60,7 +66,7 @@ class Configuration(NamedTuple):
 
 
 class SnapshotMeta(NamedTuple):
-    """The log position a snapshot stands for, and the configuration in force there."""
+    """The index and term of the last entry that a snapshot covers, and the configuration in force at that point."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
     term: int
@@ -68,16 +74,16 @@ class SnapshotMeta(NamedTuple):
 
 
 class RequestVote(NamedTuple):
-    term: int  # for a pre-vote: the term it would campaign in
+    term: int  # for a pre-vote, the term in which the sender would campaign
     last_index: int
     last_term: int
     is_pre_vote: bool
-    is_transfer: bool  # asked for by the leader, so voters need not keep silent (Thesis §4.2.3)
+    is_transfer: bool  # requested by the leader, so voters need not stay silent (Thesis §4.2.3)
 
 
 class VoteReply(NamedTuple):
     term: int  # granted pre-vote: the requested term; otherwise the voter's term
-    request_term: int  # the term of the request, so that a late answer is recognized
+    request_term: int  # the term of the request, used to recognise a late reply
     is_granted: bool
     is_pre_vote: bool
 
@@ -95,18 +101,19 @@ class AppendReply(NamedTuple):
     term: int
     round: int
     is_success: bool
-    prev_index: int  # of the request: a stale rejection is recognized by it
+    prev_index: int  # copied from the request, to recognise a stale rejection
     match_index: int  # success: prev_index + len(entries), durable; rejection: hint, see `FollowerState`
     match_term: int  # success: term of match_index; rejection: the follower's term at the hint
     last_index: int  # the follower's last durable index
-    wants_commits: bool = False  # tell the follower at once what is committed: its clients wait for news
+    # The follower wants commits reported immediately, because its clients are waiting.
+    wants_commits: bool = False
 
 
 class Heartbeat(NamedTuple):
     term: int
     commit: int  # min(leader's commit index, last entry that the follower has acknowledged)
     round: int  # read-confirmation round
-    wants_answer: bool = True  # False: it only tells what is committed
+    wants_answer: bool = True  # False if the message only reports the commit index
 
 
 class HeartbeatReply(NamedTuple):
@@ -117,9 +124,9 @@ class HeartbeatReply(NamedTuple):
 
 class InstallSnapshot(NamedTuple):
     """
-    Given to the follower's core when all chunks of a snapshot have arrived and are durable.
+    The message passed to a follower's `RawNode` once all chunks of a snapshot have arrived and are durable.
 
-    The chunks themselves travel outside of the core (bulk lane).
+    The chunks themselves are transferred outside the Raft core, on the bulk lane.
     """
 
     term: int
@@ -127,14 +134,14 @@ class InstallSnapshot(NamedTuple):
 
 
 class SnapshotStatus(NamedTuple):
-    """Given to the leader's core by its own node: the transfer to `follower` ended."""
+    """The outcome of a snapshot transfer to a follower, which the leader's own node reports to its `RawNode`."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
     is_success: bool
 
 
 class TimeoutNow(NamedTuple):
-    """Leadership transfer (Thesis §3.10): campaign at once."""
+    """A message that asks a follower to campaign immediately, in order to transfer leadership (Thesis §3.10)."""
 
     term: int
 

@@ -1,6 +1,7 @@
-"""What a leader knows of each member's log, and what a quorum of the members has reached.
+"""
+The leader's record of each member's log, and of how far a quorum of the members has got.
 
-What must not live here: messages, the leader's own log.
+Messages and the leader's own log do not belong in this module.
 
 ::
 
@@ -13,8 +14,9 @@ What must not live here: messages, the leader's own log.
         v  |                                               |
       SNAPSHOT --------------------------------------------+
 
-PROBE: one message, then wait for its answer or for a heartbeat's. REPLICATE: optimistic, up to a window
-of unanswered messages and bytes. SNAPSHOT: the log no longer has the entries that the follower needs; wait.
+In PROBE, the leader sends one message and then waits for its reply or for a heartbeat reply. In REPLICATE, it sends
+optimistically, up to a window of unanswered messages and bytes. In SNAPSHOT, the log no longer has the entries that the
+follower needs, so the leader waits for a snapshot to be transferred.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class ProgressState(IntEnum):
 
 
 class Inflight(NamedTuple):
-    """An AppendEntries that is not answered yet."""
+    """A record of an AppendEntries message that has not been answered yet."""
 
     last_index: int
     size_bytes: int
@@ -47,7 +49,7 @@ class Inflight(NamedTuple):
 
 
 class ProgressView(NamedTuple):
-    """For status and tests: what the leader knows of a member."""
+    """A read-only summary of a member's replication progress, for status reports and tests."""
 
     match: int
     next: int
@@ -56,14 +58,17 @@ class ProgressView(NamedTuple):
 
 
 class Progress:
-    """One member as the leader sees it. Up to `match`, its durable log is known to equal the leader's."""
+    """
+    The leader's replication state for one member. The member's durable log is known to match the leader's up to
+    `match`.
+    """
 
     def __init__(self, node_id: str, next_index: int, now: int) -> None:
         self.node_id = node_id
         self.match = 0
         self.next = next_index  # Invariant: next > match
         self.state = ProgressState.PROBE
-        self.is_paused = False  # PROBE only: one message is on its way
+        self.is_paused = False  # PROBE only: a message is in flight
         self.inflight: deque[Inflight] = deque()  # REPLICATE only: oldest first
         self.inflight_bytes = 0
         self.pending_snapshot = 0  # SNAPSHOT only: index of the snapshot that is being sent
@@ -73,13 +78,13 @@ class Progress:
         self.sent_at = now
         self.commit_sent = 0
         self.wants_commits = False
-        self.is_spare = False  # the others had committed the entry that it acknowledged last
+        self.is_spare = False  # its last acknowledged entry had already been committed by the others
         self.is_heartbeat_due = False
-        self.is_notice_due = False  # of the commit index
+        self.is_notice_due = False  # the follower must be sent the commit index
         self.is_voter = False
 
     def become_probe(self) -> None:
-        """Go back to one message at a time, from the last entry that is known to match."""
+        """Switch to sending one message at a time, starting after the last entry that is known to match."""
         if self.state is ProgressState.SNAPSHOT:
             self.next = max(self.match, self.pending_snapshot) + 1
         else:
@@ -106,7 +111,7 @@ class Progress:
         self.inflight_bytes = 0
 
     def free_to(self, index: int) -> None:
-        """Note that messages that end at or before `index` are answered."""
+        """Remove the in-flight messages that end at or before `index`, because they have been acknowledged."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= index:
             self.inflight_bytes -= inflight.popleft()[1]
@@ -128,7 +133,7 @@ class Progress:
 
 
 class ProgressTracker:
-    """The progress of all members, the leader included: its own disk counts like a follower's."""
+    """The replication progress of all members. It includes the leader, whose own disk counts like a follower's."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, Progress] = {}
@@ -138,17 +143,21 @@ class ProgressTracker:
         self._heard: list[Progress] = []  # since the last tick
 
     def configure(self, node_id: str, configuration: Configuration, last_index: int, now: int) -> None:
-        """Take over a new configuration: keep the progress of its members, and of no others."""
+        """
+        Switch to a new configuration, keeping the progress of the remaining members and discarding that of removed
+        ones.
+        """
         known, self.by_name = self.by_name, {}
         for name in members(configuration):
             progress = known.get(name)
             if progress is None:
-                # The last entry goes with the first message: a leader's no-op, or the change that adds it.
+                # The first message carries the last entry, which is the leader's no-op or the change that adds this
+                # member.
                 progress = Progress(name, last_index, now)
                 self.note_answer(progress)
             progress.is_voter = is_voter(configuration, name)
             self.by_name[name] = progress
-        # A leader that is being removed has a progress without a vote (Thesis §4.2.2).
+        # A leader that is being removed still has a progress record, but no vote (Thesis §4.2.2).
         self.own = self.by_name.get(node_id) or Progress(node_id, last_index, now)
         self.own.state = ProgressState.REPLICATE
         self.is_alone = is_alone(configuration, node_id)
@@ -157,14 +166,17 @@ class ProgressTracker:
         self._outgoing = [self.by_name[name] for name in configuration.outgoing]
 
     def reached(self, value_of: Callable[[Progress], int]) -> int:
-        """The highest value that a quorum has reached. In joint consensus both halves must (Thesis §4.3)."""
+        """
+        Return the highest `value_of` that a quorum has reached. Joint consensus needs a quorum in both halves (Thesis
+        §4.3).
+        """
         value = value_reached([*map(value_of, self._voters)])
         if self._outgoing:
             value = min(value, value_reached([*map(value_of, self._outgoing)]))
         return value
 
     def note_answer(self, progress: Progress) -> None:
-        """Note that a member was heard. Its time is that of the next tick."""
+        """Record a reply from a member. The next tick supplies its timestamp."""
         if not progress.is_heard:
             progress.is_heard = True
             self._heard.append(progress)

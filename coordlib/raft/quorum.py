@@ -1,7 +1,8 @@
-"""Quorum arithmetic: pure functions over a Configuration. Knows no roles, no logs, no messages.
+"""
+Quorum arithmetic, as pure functions of a `Configuration`. This module is independent of roles, logs and messages.
 
-In joint consensus (Thesis §4.3) both `voters` and `outgoing` must agree, each counted by itself, never
-over their union. A configuration without voters has no quorum: nothing commits, and no candidate wins.
+In joint consensus (Thesis §4.3), `voters` and `outgoing` must both agree. Each is counted separately, never as a union.
+A configuration without voters has no quorum, so nothing commits and no candidate wins.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ class VoteResult(Enum):
 
 
 def value_reached(values: Sequence[int]) -> int:
-    """The highest value that a majority of `values` has reached; 0 for none at all."""
+    """Return the highest value that a majority of `values` has reached, or 0 if `values` is empty."""
     count = len(values)
     if not count:
         return 0
-    # In ascending order, the last `count // 2 + 1` are a majority. All of them have reached the first of these.
+    # In ascending order, the last `count // 2 + 1` values form a majority, and all of them are at least the first one.
     return sorted(values)[(count - 1) >> 1]
 
 
@@ -46,7 +47,7 @@ def _majority_result(names: Sequence[str], votes: Mapping[str, bool]) -> VoteRes
 
 
 def vote_result(configuration: Configuration, votes: Mapping[str, bool]) -> VoteResult:
-    """Count `votes` (True: granted). Only those of voters count."""
+    """Return the outcome of an election, given `votes` (True means granted). Votes from non-voters are ignored."""
     result = _majority_result(configuration.voters, votes)
     if not configuration.outgoing or result is VoteResult.LOST:
         return result
@@ -63,10 +64,10 @@ def is_voter(configuration: Configuration, node_id: str) -> bool:
 
 
 def is_alone(configuration: Configuration, node_id: str) -> bool:
-    """Whether this node is a quorum all by itself."""
+    """Return True if `node_id` is the only voter, and so forms a quorum on its own."""
     return configuration.voters == (node_id,) and not configuration.outgoing
 
 
 def members(configuration: Configuration) -> list[str]:
-    """All nodes that receive the log, sorted."""
+    """Return the sorted names of all nodes that receive the log, including learners."""
     return sorted({*configuration.voters, *configuration.learners, *configuration.outgoing})

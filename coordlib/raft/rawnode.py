@@ -1,4 +1,5 @@
-"""One Raft member as a value: roles, votes, and the surface that callers use.
+"""
+The state machine of one Raft member: its roles, its votes, and the interface that callers use.
 
 ::
 
@@ -9,8 +10,8 @@
         +-------- higher term, or a leader of this term -------------+--------------------+
                                                   no quorum heard, disk stuck, removed ---+
 
-`RawNode` holds term, vote, role and leader. It decides who may vote and lead, and in which order decisions, writes
-and messages leave. The other parts own their fields, see the package's docstring.
+`RawNode` holds the term, vote, role and leader. It decides which nodes may vote and lead, and the order in which writes
+and messages are released. Each of the other modules owns its own state, as described in the package's docstring.
 """
 
 from __future__ import annotations
@@ -60,9 +61,10 @@ class Role(IntEnum):
 
 class Ready:
     """
-    What the caller is to do now. Hand it to `persisted` when it is durable, in order.
+    A batch of work for the caller of `RawNode`: state to persist, messages to send and entries to apply.
 
-    `messages` may leave at once, before the disk: they are a leader's, whose term and vote are durable.
+    Pass each Ready to `RawNode.persisted`, in order, once it is durable. `messages` may be sent before the disk write,
+    because they come from a leader, whose term and vote are already durable.
     """
 
     def __init__(self, term: int, leader: str, role: Role, is_leadership_changed: bool) -> None:
@@ -84,26 +86,26 @@ class Ready:
 
     @property
     def must_persist(self) -> bool:
-        """Whether there is anything for the disk; if not, `persisted` may be called at once."""
+        """True if there is anything to write to disk. If not, `persisted` may be called immediately."""
         return bool(self.entries) or self.hard_state is not None or self.snapshot is not None
 
 
 class RawNode:
     """
-    One member of one group. Single-threaded; does no I/O and reads no clock. Attributes are for reading.
+    One member of a Raft group. It is single-threaded, performs no I/O and reads no clock. Its attributes are read-only.
 
     Args:
-        config: Settings; validated.
-        hard_state: As recovered; `HardState(0, "")` at first.
-        snapshot: The newest durable one, to which the machine is already restored; index 0 and term 0 with
-            the initial configuration for a group that never had one.
-        entries: As recovered, all durable, see `RaftLog`.
-        random_ticks: `random_ticks(low, high)`, both inclusive.
-        now: The present tick. Votes are granted from `election_ticks_min` later on, see `election`.
-        decode_configuration: Reads the data of CONFIGURATION entries.
+        config: The node's validated settings.
+        hard_state: The recovered term and vote, or `HardState(0, "")` for a new node.
+        snapshot: The newest durable snapshot, to which the state machine has already been restored. If there has never
+            been one, pass index 0 and term 0 with the initial configuration.
+        entries: The recovered entries, all of which must be durable. See `RaftLog`.
+        random_ticks: A function that returns a random integer between its two arguments, inclusive.
+        now: The current tick. The node grants no votes until `election_ticks_min` later (see `election`).
+        decode_configuration: A function that decodes the data of CONFIGURATION entries.
 
     Raises:
-        InvariantViolation: What was recovered is not a log with its term; the node must not run.
+        InvariantViolation: The recovered log or term is inconsistent, and the node must not run.
     """
 
     def __init__(
@@ -129,28 +131,29 @@ class RawNode:
         self.leader = ""
         self._election = ElectionState(config, random_ticks, now, is_alone(log.configuration, self.node_id))
         self._reads = ReadQueue()
-        # Set by the caller: where the configuration has this node's name, it means an earlier node of that name.
+        # Set by the caller if this node's name in the configuration refers to an earlier node with the same name.
         self.is_namesake = False
 
-        self._durable_state = hard_state  # term and vote on the disk
-        self._written_state = hard_state  # term and vote on the disk or on their way there
+        self._durable_state = hard_state  # the term and vote that are on disk
+        self._written_state = hard_state  # the term and vote that are on disk or being written
         self._outstanding: deque[Ready] = deque()  # not durable yet
-        # These messages leave when all that was decided so far is durable. The parts add to the same list.
+        # Messages to send once all state changes so far are durable. The leader and follower states add to the same
+        # list.
         self._after_write: list[tuple[str, RaftMessage]] = []
         self._as_follower = FollowerState(log, self.counters, self._after_write)
         self._as_leader: LeaderState | None = None  # only while this node leads
         self._reported = (self.term, "", self.role)  # term, leader and role in the last Ready
-        # Votes are barred until the durable log has reached this (term, index). None: they are not barred.
+        # Voting is barred until the durable log reaches this (term, index). None means that it is not barred.
         self._required_log_end: tuple[int, int] | None = None
 
     # -- input
 
     def step(self, sender: str, message: RaftMessage) -> None:
         """
-        Take a message that an authenticated `sender` sent to this node in this group.
+        Process a message that the authenticated `sender` has sent to this node.
 
-        No message makes this raise: one that makes no sense is dropped and counted in `counters`. Call `tick`
-        after all waiting messages, then `ready`.
+        No message causes an exception. An invalid message is dropped and counted in `counters`. After stepping all
+        waiting messages, call `tick` and then `ready`.
         """
         handler = _HANDLERS.get(type(message))
         if handler is None or not sender or sender == self.node_id or message.term < 0:
@@ -160,9 +163,10 @@ class RawNode:
 
     def tick(self, now: int) -> None:
         """
-        Do what is due at `now`, which must have been read after the last `step`, and never falls.
+        Advance the time to `now` and act on any timers that are due.
 
-        Input first, then time: after a stall, waiting messages are heard before any timeout ends.
+        `now` must be read after the last `step`, and must never decrease. Processing input first ensures that, after a
+        stall, waiting messages are seen before any timeout expires.
         """
         if now < self.now:
             now = self.now
@@ -185,7 +189,7 @@ class RawNode:
             self._become_follower(self.term, "")
             election.start_timer(now)
         elif self._outstanding and self._is_disk_stuck(now):
-            # A leader that cannot write commits nothing, yet its heartbeats keep others from trying.
+            # A leader that cannot write commits nothing, yet its heartbeats stop other nodes from campaigning.
             self.counters["disk_stuck"] += 1
             self._become_follower(self.term, "")
         else:
@@ -205,16 +209,16 @@ class RawNode:
 
     def propose(self, data: bytes, kind: int = _COMMAND) -> Entry:
         """
-        Append an entry to the leader's log. It is sent with the next Ready, and may still be lost.
+        Append an entry to the leader's log. The entry is sent with the next Ready, and may still be lost.
 
         Returns:
-            The entry. It is committed exactly if `Ready.committed` brings an entry with this index *and*
-            this term; another term at its index says that it never will be.
+            The new entry. It is committed if and only if `Ready.committed` delivers an entry with the same index *and*
+            term. If an entry with another term appears at that index, it will never be committed.
 
         Raises:
-            NotLeader: Nothing was appended.
-            Overloaded: Nothing was appended: too many bytes are uncommitted, or leadership is
-                being transferred, or (CONFIGURATION) an earlier change is not committed.
+            NotLeader: This node is not the leader. Nothing was appended.
+            Overloaded: Too many bytes are uncommitted, leadership is being transferred, or (for a CONFIGURATION entry)
+                an earlier change is not committed yet. Nothing was appended.
         """
         if self._as_leader is None:
             raise NotLeader(f"{self.node_id} does not lead", leader_hint=self.leader)
@@ -222,13 +226,13 @@ class RawNode:
 
     def request_read(self, context: object, *, by_quorum: bool = False) -> None:
         """
-        Ask for a linearizable read; `Ready.reads` or `Ready.failed_reads` will bring `context` back.
+        Request a linearizable read. `context` is later returned in either `Ready.reads` or `Ready.failed_reads`.
 
-        A lease may confirm it at the next `tick`, if leases are on. With `by_quorum`, only a round of heartbeats
-        confirms it.
+        If leases are enabled, the lease may confirm the read at the next `tick`. If `by_quorum` is true, only a round
+        of heartbeats can confirm it.
 
         Raises:
-            NotLeader, Overloaded: Nothing was asked.
+            NotLeader, Overloaded: The read was not queued.
         """
         if self._as_leader is None:
             raise NotLeader(f"{self.node_id} does not lead", leader_hint=self.leader)
@@ -241,7 +245,7 @@ class RawNode:
         return self.configuration.voters
 
     def successors(self, index: int) -> dict[str, int]:
-        """The voters that answer this leader, and have its log up to `index`. Each with the last index that it has."""
+        """Return the responsive voters that have this leader's log up to `index`, each mapped to its last matching index."""
         return {
             name: progress.match
             for name, progress in self.progress.items()
@@ -254,21 +258,24 @@ class RawNode:
 
     def transfer_leadership(self, target: str | None = None) -> bool:
         """
-        Hand leadership to `target`, or to the most caught-up voter (Thesis §3.10).
+        Start transferring leadership to `target`, or to the most up-to-date voter (Thesis §3.10).
 
-        Proposals are refused until it has happened or `election_ticks_min` have passed. A second call
-        names another target. False, and nothing changed: not the leader, or no such voter but itself.
+        Proposals are refused until the transfer completes or `election_ticks_min` have passed. Calling this again
+        changes the target. Return False, without changing anything, if this node is not the leader or the target is not
+        another voter.
         """
         return self._as_leader is not None and self._as_leader.transfer_to(target)
 
     def compact(self, index: int, retain: int, hold_bytes_max: int = 0) -> None:
         """
-        Note that the machine's snapshot at `index` is durable; drop the log up to `index - retain`.
+        Record that the state machine's snapshot at `index` is durable, and discard the log up to `index - retain`.
 
-        Older snapshots than the newest are ignored. Storage may forget what is below `log.start_index`.
+        A snapshot that is not newer than the current one is ignored. The storage layer may delete entries below
+        `log.start_index`.
 
-        While a snapshot is being sent, the entries after it stay, too, up to `hold_bytes_max`. Without them its receiver needs
-        another snapshot, and may never catch up (openraft #1706). The bound is for a receiver that is very slow.
+        While a snapshot is being sent to a follower, up to `hold_bytes_max` of the entries after it are also kept.
+        Without them, the follower would need another snapshot and might never catch up (openraft #1706). The limit
+        protects against a very slow follower.
         """
         log = self.log
         if index <= log.snapshot.index:
@@ -283,36 +290,39 @@ class RawNode:
         log.compact(meta, start_index)
 
     def report_snapshot(self, follower: str, status: SnapshotStatus) -> None:
-        """Note that the transfer to `follower` ended. Every transfer that was wanted must be reported."""
+        """Report that a snapshot transfer to `follower` has finished or failed. Every requested transfer must be reported."""
         if self._as_leader is not None:
             self._as_leader.snapshot_sent(follower, status.is_success)
 
     def report_unreachable(self, follower: str) -> None:
-        """Note that the connection is down: messages in flight may be lost."""
+        """Report that the connection to `follower` is down, so that messages in flight may have been lost."""
         if self._as_leader is not None:
             self._as_leader.probe(follower, is_reachable=False)
 
     def report_reachable(self, follower: str) -> None:
-        """Note that a connection was made, or that the follower has started anew: probe its log at once."""
+        """Report that `follower` has connected or restarted, so that its log is probed immediately."""
         if self._as_leader is not None:
             self._as_leader.probe(follower, is_reachable=True)
 
     def report_lost(self, follower: str, last_index: int) -> None:
         """
-        Note that a follower has come back with less than it had acknowledged, ending at `last_index` at most.
+        Report that `follower` has lost entries that it had acknowledged, and that its log ends at or before
+        `last_index`.
 
-        Its earlier acknowledgements count no more, because the entries may be gone. Entries that wait for a quorum
-        wait for other followers, or for this one to have them again. Call it after `report_reachable`. Committed
-        entries stay committed.
+        Its earlier acknowledgements are discarded. Uncommitted entries then have to wait for other followers, or for
+        this follower to receive them again. Committed entries stay committed. Call this after `report_reachable`.
 
-        Differs: Raft assumes that a disk keeps all acknowledged entries, and never takes an acknowledgement back.
-        Believing less of a follower is always safe.
+        Differs: Raft assumes that a disk keeps all acknowledged entries, and never withdraws an acknowledgement.
+        Underestimating a follower's progress is always safe.
         """
         if self._as_leader is not None:
             self._as_leader.take_back_match(follower, last_index)
 
     def campaign(self) -> None:
-        """Do not wait for the election timeout. Ignored by a leader, and where it would break a promise."""
+        """
+        Start a campaign without waiting for the election timeout, unless this node leads or has promised to stay
+        silent.
+        """
         election = self._election
         if self.is_leader or not self._can_campaign() or election.is_leader_heard:
             return
@@ -322,9 +332,9 @@ class RawNode:
 
     def bar_until(self, term: int, index: int) -> None:
         """
-        Neither vote nor campaign until the durable log has reached (term, index).
+        Prevent this node from voting or campaigning until its durable log has reached (`term`, `index`).
 
-        Peers remember that this disk had acknowledged that much, and it has come back with less.
+        This is needed when the node restarts with a shorter log than its peers remember it acknowledging.
         """
         self._required_log_end = max((term, index), self._required_log_end or (0, 0))
         self._lift_bar()
@@ -338,7 +348,7 @@ class RawNode:
 
     @property
     def wants_commits(self) -> bool:
-        """As a follower, ask the leader to tell at once what is committed. Otherwise the next entries or heartbeat do."""
+        """True if this follower asks to be notified of commits immediately, instead of with the next entries or heartbeat."""
         return self._as_follower.wants_commits
 
     @wants_commits.setter
@@ -351,7 +361,7 @@ class RawNode:
     # -- output
 
     def has_ready(self) -> bool:
-        """Whether `ready` would bring anything."""
+        """Return True if `ready` has any work to return."""
         log, reads, leader = self.log, self._reads, self._as_leader
         return bool(
             log.writing_index < log.last_index
@@ -366,7 +376,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Take everything that is to be done now; it is not offered again."""
+        """Return all pending work as a `Ready`. Each piece of work is returned only once."""
         log, reads, leader = self.log, self._reads, self._as_leader
         reported = (self.term, self.leader, self.role)
         ready = Ready(self.term, self.leader, self.role, reported != self._reported)
@@ -399,10 +409,10 @@ class RawNode:
 
     def persisted(self, ready: Ready) -> list[tuple[str, RaftMessage]]:
         """
-        Note that everything in `ready`, and in all before it, is durable.
+        Report that everything in `ready`, and in every earlier Ready, is durable.
 
         Returns:
-            The messages that may leave now. The state that they depend on is durable.
+            The messages that may now be sent, because the state that they depend on is durable.
         """
         if not self._outstanding or self._outstanding[0] is not ready:
             invariant(False, "Readies must become durable in order")
@@ -421,17 +431,17 @@ class RawNode:
             self._lift_bar()
         if not ready._messages_after_write:
             return []
-        # Messages of an earlier term are dropped. Nobody needs them, and the entries that they acknowledge may have
-        # been replaced since, even by a later message of the same round.
+        # Drop messages from an earlier term. They are no longer needed, and the entries that they acknowledge may have
+        # been replaced since, even by a later message in the same round.
         return [item for item in ready._messages_after_write if item[1].term >= self.term]
 
     # -- roles
 
     def _become_follower(self, term: int, leader: str) -> None:
         """
-        Follow `leader` ("" = not known yet) in `term`, which is not below the present one.
+        Become a follower of `leader` (empty if unknown) in `term`, which must not be lower than the current term.
 
-        Within a term the vote is kept: a former candidate must not vote a second time (Raft §5.2).
+        The vote is kept if the term is unchanged, because a former candidate must not vote twice (Raft §5.2).
         """
         invariant(term >= self.term, "term falls from %d to %d", self.term, term)
         if term > self.term:
@@ -448,17 +458,17 @@ class RawNode:
         self.leader = leader
 
     def _begin_campaign(self) -> None:
-        """Ask whether this node could win an election, without deposing a leader (Thesis §9.6)."""
+        """Start a pre-vote, which checks whether this node could win an election without deposing a leader (Thesis §9.6)."""
         self.counters["pre_campaigns"] += 1
         self.role = Role.PRE_CANDIDATE
         self.leader = ""
         self._election.restart(self.node_id)
-        # Only the message has the next term. Our own term changes when a quorum would vote for us.
+        # Only the message carries the next term. Our own term changes once a quorum would vote for us.
         self._ask_for_votes(self.term + 1, is_pre_vote=True)
         self._tally()
 
     def _become_candidate(self, *, is_transfer: bool = False) -> None:
-        """Ask for votes in the next term. Our own counts when it is durable, see `_count_own_vote`."""
+        """Start an election in the next term. This node's own vote only counts once it is durable (see `_count_own_vote`)."""
         self.counters["campaigns"] += 1
         self.role = Role.CANDIDATE
         self.term += 1
@@ -487,8 +497,8 @@ class RawNode:
             return False
         if is_voter(log.configuration, self.node_id):
             return True
-        # Its log says that it is removed, but until that is committed, it may be the only one whose log is
-        # long enough to lead (Thesis §4.2.2). It counts no vote of its own then.
+        # The log has removed this node, but until that is committed, it may be the only node whose log is long enough
+        # to lead (Thesis §4.2.2). In that case, it does not count its own vote.
         return log.configuration_index > log.commit_index and is_voter(
             log.previous_configuration, self.node_id
         )
@@ -501,7 +511,10 @@ class RawNode:
                 self._after_write.append((name, request))
 
     def _count_own_vote(self) -> None:
-        """Count our own vote once it is durable. Before that, a crash could make us vote for another."""
+        """
+        Count this node's own vote once it is durable. Until then, a crash could let the node vote for another
+        candidate.
+        """
         if (
             self.role is Role.CANDIDATE
             and self.node_id not in self._election.votes
@@ -523,7 +536,7 @@ class RawNode:
             self.counters["stale_votes"] += 1
         elif not is_voter(self.log.configuration, sender):
             self.counters["not_a_member"] += 1
-        elif sender not in self._election.votes:  # the first answer counts, however often it arrives
+        elif sender not in self._election.votes:  # only the first reply from each voter counts
             self._election.votes[sender] = message.is_granted
             self._tally()
 
@@ -541,13 +554,14 @@ class RawNode:
         if message.term != self.term or sender != self.leader or self.role is not Role.FOLLOWER:
             self.counters["stale_transfers"] += 1
         elif self._can_campaign():
-            # No pre-vote: the leader knows that this node can win, and the others still hear that leader.
+            # Skip the pre-vote, which would fail because the others still follow the leader that requested this
+            # campaign.
             self._become_candidate(is_transfer=True)
 
     # -- votes for others
 
     def _is_silent_towards(self, candidate: str) -> bool:
-        """Whether a vote now would break a promise. A leader votes for nobody: its quorum check deposes it."""
+        """Return True if voting for `candidate` now would break a promise. A leader never votes until it has stepped down."""
         return self.is_leader or self._election.is_silent_towards(candidate, self.now)
 
     def _handle_request_vote(self, sender: str, message: RequestVote) -> None:
@@ -565,23 +579,25 @@ class RawNode:
         elif self.is_leader or len(self._election.deferred) >= DEFERRED_MAX:
             self._refuse_vote(sender, message)
         else:
-            # The silence may be over by now; the next tick knows.
+            # The silence may have expired by now, but that is only known at the next tick.
             self._election.deferred[sender] = message
 
     def _refuse_vote(self, sender: str, message: RequestVote) -> None:
-        # A refusal carries our term, so that a candidate with a longer log and a lower term learns it. Else a node
-        # with the long log and one with the high term refuse each other for ever (openraft #1796).
+        # A refusal carries our term, so that a candidate with a longer log and a lower term learns it. Otherwise, a
+        # node with a long log and a node with a high term could refuse each other forever (openraft #1796).
         reply = VoteReply(self.term, message.term, False, message.is_pre_vote)
         self._after_write.append((sender, reply))
 
     def _answer_vote(self, sender: str, message: RequestVote) -> None:
         """
-        Vote by term, log and earlier vote alone. The caller has checked the promised silence.
+        Grant or refuse a vote based on the term, the log and any earlier vote. The caller has already checked for
+        silence.
 
-        The next Ready has the vote in its `hard_state`. The answer leaves when that is durable, see `persisted`.
+        The vote is included in the `hard_state` of the next Ready, and the reply is sent once that is durable (see
+        `persisted`).
 
-        `sender` need not be in our configuration, and we may be a learner there: the candidate may have a newer
-        configuration (etcd #10998). It counts only the votes of its voters.
+        `sender` need not be in our configuration, and this node may be a learner in it, because the candidate may have
+        a newer configuration (etcd #10998). The candidate only counts the votes of its own voters.
         """
         log = self.log
         if message.term > self.term and not message.is_pre_vote:
@@ -596,12 +612,12 @@ class RawNode:
             self._election.is_timer_due = True
         self._after_write.append((sender, VoteReply(message.term, message.term, True, message.is_pre_vote)))
 
-    # -- messages of a leader
+    # -- messages from a leader
 
     def _accept_leader(self, sender: str, term: int, is_valid: bool) -> bool:
-        """Follow the sender of a leader's message, unless the message is old or makes no sense."""
+        """Follow `sender` as the leader of `term` and return True, unless its message is stale or invalid."""
         if term < self.term:
-            # Tell the old leader the present term, or it would go on for ever (etcd #8501).
+            # Send the current term to the old leader, which would otherwise never step down (etcd #8501).
             reply = AppendReply(self.term, 0, False, 0, 0, 0, self.log.last_index)
             self._after_write.append((sender, reply))
             return False
@@ -629,10 +645,10 @@ class RawNode:
         if self._accept_leader(sender, message.term, meta.index >= 1 and 1 <= meta.term <= message.term):
             self._as_follower.handle_install_snapshot(sender, message)
 
-    # -- answers to a leader
+    # -- replies to a leader
 
     def _meet_later_term(self, sender: str, term: int) -> None:
-        """Handle an answer of a later term. Only a member's counts: a removed node may be in any term."""
+        """Step down after a reply with a higher term. Non-members are ignored, because a removed node may be in any term."""
         log = self.log
         if is_voter(log.configuration, sender) or sender in log.configuration.learners:
             self._become_follower(term, "")
@@ -665,12 +681,12 @@ class RawNode:
 
     @property
     def configuration(self) -> Configuration:
-        """The newest in the log, in force from the moment it was appended (Thesis §4.1)."""
+        """The newest configuration in the log, which takes effect as soon as it is appended (Thesis §4.1)."""
         return self.log.configuration
 
     @property
     def is_barred(self) -> bool:
-        """Whether this disk has come back with less than it had acknowledged, and has not caught up yet."""
+        """True if this node may not vote or campaign, because it has lost acknowledged entries and has not caught up yet."""
         return self._required_log_end is not None
 
     @property
@@ -679,12 +695,12 @@ class RawNode:
 
     @property
     def progress(self) -> dict[str, ProgressView]:
-        """What a leader knows of each member, itself included; empty for others."""
+        """The replication progress of each member, including this one. It is empty unless this node is the leader."""
         return self._as_leader.progress() if self._as_leader is not None else {}
 
     @property
     def deadline(self) -> int:
-        """The next tick value at which `tick` must be called. It may be past: then at once."""
+        """The time at which `tick` must next be called. If it is in the past, call `tick` immediately."""
         election, leader = self._election, self._as_leader
         if election.is_timer_due or election.is_leader_heard or election.deferred:
             return self.now
@@ -697,10 +713,10 @@ class RawNode:
 
     def check_invariants(self) -> None:
         """
-        Check everything that must always hold within one node.
+        Check all the invariants of this node's local state.
 
         Raises:
-            InvariantViolation: A bug. The node must stop.
+            InvariantViolation: There is a bug, and the node must stop.
         """
         self.log.check_invariants()
         invariant(self.term >= self.log.last_term, "log has a later term than the node")

@@ -1,11 +1,12 @@
-"""Linearizable reads without log entries: the reads that wait for a quorum, and the leader's lease.
+"""
+Linearizable reads that need no log entry: the queue of reads waiting for a quorum, and the leader's lease.
 
-A *round* is a number that rises with every broadcast of heartbeats. Members echo the newest round that they
-have seen. An echo of round r in this term says: after round r began, I still followed this leader. So a round
-may answer the reads that were asked before it began, and no others (etcd #20418: a retry under the same number
-lets an old confirmation answer a new read).
+A *round* is a number that increases with every broadcast of heartbeats, and members echo the newest round that they
+have seen. An echo of round r in the current term proves that the member still followed this leader after round r
+started. A round may therefore only confirm reads that were requested before it started (etcd #20418: retrying under the
+same number lets an old confirmation answer a new read).
 
-What must not live here: quorums, messages. The caller says which round a quorum has echoed.
+Quorums and messages do not belong in this module. The caller reports which round a quorum has echoed.
 
 Source: Thesis §6.4 (ReadIndex), §6.4.1 (leases).
 """
@@ -18,12 +19,12 @@ __all__ = ["ReadLease", "ReadQueue"]
 
 
 class ReadQueue:
-    """Reads from asked to confirmed or failed. Contexts are opaque."""
+    """A queue that tracks each linearizable read until it is confirmed or fails. Reads are identified by opaque contexts."""
 
     def __init__(self) -> None:
         self.waiting: list[object] = []  # no round has begun for them yet
         self.waiting_for_quorum: list[object] = []  # the same, but a lease must not confirm them
-        self.is_round_due = False  # one of these two is not empty
+        self.is_round_due = False  # at least one of these two lists is not empty
         self.rounds: deque[tuple[int, int, list[object]]] = deque()  # number, read index, contexts; ascending
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []
@@ -41,11 +42,11 @@ class ReadQueue:
         return waiting
 
     def begin(self, round_number: int, index: int) -> None:
-        """Let this round answer all waiting reads, with the commit index of its beginning."""
+        """Assign all waiting reads to the round `round_number`. `index` is the commit index at the start of the round."""
         self.rounds.append((round_number, index, self._take_waiting()))
 
     def confirm(self, round_number: int) -> None:
-        """Note that a quorum has echoed `round_number`: it and all older rounds are confirmed."""
+        """Confirm the reads of `round_number` and all earlier rounds, because a quorum has echoed that round."""
         rounds = self.rounds
         while rounds and rounds[0][0] <= round_number:
             _, index, contexts = rounds.popleft()
@@ -53,14 +54,14 @@ class ReadQueue:
             self.pending_count -= len(contexts)
 
     def confirm_by_lease(self, index: int) -> None:
-        """Confirm the waiting reads at once, except those that asked for a quorum."""
+        """Confirm the waiting reads immediately at the read index `index`, except those that require a quorum."""
         self.confirmed.extend([(context, index) for context in self.waiting])
         self.pending_count -= len(self.waiting)
         self.waiting = []
         self.is_round_due = bool(self.waiting_for_quorum)
 
     def fail_all(self) -> None:
-        """Leadership is lost, so no pending read can be confirmed. Confirmed reads stay confirmed."""
+        """Fail all pending reads, because leadership has been lost. Reads that are already confirmed are not affected."""
         for _, _, contexts in self.rounds:
             self.failed.extend(contexts)
         self.rounds.clear()
@@ -70,26 +71,27 @@ class ReadQueue:
 
 class ReadLease:
     """
-    Until when a quorum has promised this leader not to vote for another. Each term has a new one.
+    The period during which a quorum has promised not to vote for another leader. Each term has a new lease.
 
-    It runs from the *beginning* of a round, on the leader's clock. The members' promise runs from when they
-    heard of the round, which is later.
+    The lease is measured from the *start* of a heartbeat round on the leader's clock. This is safe because each
+    member's promise starts later, when it receives the heartbeat.
     """
 
-    ROUNDS_MAX = 4096  # kept without an echo; forgetting the oldest only shortens the lease
+    ROUNDS_MAX = 4096  # unechoed rounds to keep; dropping the oldest only shortens the lease
 
     def __init__(self, ticks: int) -> None:
         self.ticks = ticks
-        # Set once another node was told to campaign. That message may arrive at any time in this term, and
-        # voters do not wait for the leader's silence in such a campaign.
+        # Set once another node has been asked to campaign. That message may arrive at any time in this term, and voters
+        # do not observe their silence in such a campaign.
         self.is_void = False
-        self._begun: deque[tuple[int, int]] = deque(maxlen=self.ROUNDS_MAX)  # (round, tick of its beginning)
+        # (round, tick at which it started).
+        self._begun: deque[tuple[int, int]] = deque(maxlen=self.ROUNDS_MAX)
 
     def begin(self, round_number: int, now: int) -> None:
         self._begun.append((round_number, now))
 
     def is_valid(self, round_echoed: int, now: int) -> bool:
-        """Whether the promise made with the newest round that a quorum echoed still holds at `now`."""
+        """Return True if the lease still holds at `now`, given the newest round that a quorum has echoed."""
         begun = self._begun
         while len(begun) > 1 and begun[1][0] <= round_echoed:
             begun.popleft()

@@ -1,7 +1,8 @@
-"""What all parts of the API need from a cluster: the handle's client.
+"""
+The interface between the API objects and their cluster.
 
-Each handle (`Lock`, `Map`, `Ids`, ...) has a `Node`. `cluster.node.ClusterNode` is the real one, and `routing.Shard` is its
-view for one shard. The simulator's processes have the part of it that operations use.
+Each API object (`Lock`, `Map`, `Ids`, ...) holds a `Node`. The real implementation is `cluster.node.ClusterNode`, and
+`routing.Shard` is a view of it for one shard. The simulator's processes implement only the part that operations use.
 """
 
 from __future__ import annotations
@@ -65,11 +66,14 @@ class _NotGiven:
 
 
 NOT_GIVEN: Never = cast(Never, _NotGiven())
-"""The default of an argument that may have any value, also None."""
+"""The default for an argument that accepts any value, including None."""
 
 
 class Absent:
-    """No value. (None is a value.)"""
+    """
+    The type of `coordlib.ABSENT`, which stands for a missing value. None cannot be used for this, because it is a valid
+    value.
+    """
 
     __slots__ = ()
 
@@ -83,14 +87,14 @@ class Absent:
 ABSENT: Final = Absent()
 
 Revision = NewType("Revision", int)
-"""Store-wide counter of changes: the log index of the change."""
+"""A number that orders all changes to the store. It is the log index of the change."""
 
 Token = NewType("Token", int)
-"""Fencing token: restore epoch (15 bits) above a replicated grant counter (48 bits)."""
+"""A fencing token, made of a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits."""
 
 
 class AsyncBlock:
-    """A handle for `async with`. A plain `with` gets an error that says so."""
+    """A mixin for asynchronous context managers that raises a helpful error if they are used in a plain `with` statement."""
 
     __slots__ = ()
 
@@ -103,7 +107,7 @@ class AsyncBlock:
 
 
 class Node(Protocol):
-    """What a handle and its operations need from their cluster."""
+    """The interface through which API objects and their operations use the cluster."""
 
     @property
     def request_timeout_ms(self) -> int: ...
@@ -114,76 +118,81 @@ class Node(Protocol):
     @property
     def cluster_uuid(self) -> bytes:
         """
-        The identity of its cluster.
+        The unique id of the node's cluster.
 
         Raises:
-            NoQuorum: It is not known yet.
+            NoQuorum: The id is not known yet.
         """
 
     def clock(self) -> int:
-        """Now, in whole milliseconds. It never goes back. All deadlines are on it."""
+        """Return the current monotonic time in whole milliseconds. All deadlines use this clock."""
 
     # -- sequential maps
 
     @property
     def maps(self) -> CopiedMaps:
-        """The maps as this process has them, for every thread: see `Maps.peek`."""
+        """This process's copies of the maps, which any thread may read with `Maps.peek`."""
 
     @property
     def fresh_ms(self) -> int | None:
-        """Everything that was committed before this time is in `maps`. None: that is not known yet."""
+        """A time such that everything committed before it is reflected in `maps`, or None if no such time is known yet."""
 
     def submit(self, request: Request) -> None:
-        """Send a request for which nobody waits, if the node runs in this process. It never blocks or raises."""
+        """Send a request without waiting for its reply, provided that the node runs in this process. Never block or raise."""
 
     # -- transactions
 
     def count_transaction(self, *, is_committed: bool) -> None:
-        """Count a commit or an abort for the cluster's rates. It never blocks or raises."""
+        """Record a commit or an abort in the cluster's statistics. This never blocks or raises."""
 
     # -- shards, for `routing`
 
     @property
     def shard_count(self) -> int:
-        """0 until a client has learnt it. Then it never changes."""
+        """The number of shards. It is 0 until a client has learnt the number, and never changes afterwards."""
 
     def shard(self, index: int) -> Node: ...
 
     def send(self, request: Request) -> None:
-        """Send a request, also while the handle closes. It never raises: the request ends with the error."""
+        """
+        Send a request, even while the cluster object is closing. Errors are stored in the request instead of being
+        raised.
+        """
 
-    # -- for handles only: no operation uses the rest
+    # -- for API objects only: operations do not use the rest
 
     @property
     def driver(self) -> NodeDriver:
         """
+        The driver that executes this node's requests.
+
         Raises:
-            ForkedError, ClusterClosed: It cannot be used (any more).
+            ForkedError, ClusterClosed: The node cannot be used.
         """
 
     @property
     def loop(self) -> AbstractEventLoop:
         """
-        The event loop whose tasks use this node; the first one, if there are several.
+        The event loop whose tasks use this node, or the first such loop if there are several.
 
         Raises:
-            UsageError: There is none.
+            UsageError: No event loop uses this node.
         """
 
     def enter_loop(self) -> None:
-        """Note the running event loop, if there is one."""
+        """Record the running event loop, if there is one, as a user of this node."""
 
     def run(self, operation: OpGen[T]) -> T:
-        """Run an operation on this thread. Raises as `driver` does."""
+        """Run an operation on the current thread and return its result. See `driver` for possible errors."""
 
     async def arun(self, operation: OpGen[T]) -> T:
-        """Run an operation in this task. Raises as `driver` does."""
+        """Run an operation in the current task and return its result. See `driver` for possible errors."""
 
     def measured(self, operation: OpGen[T]) -> OpGen[T]:
-        """The operation, with its metrics and its span if the handle has any. `run` and `arun` call this themselves."""
+        """Wrap an operation with metrics and tracing, if they are enabled. `run` and `arun` do this automatically."""
 
     def run_in_background(self, operation: OpGen[None]) -> None:
-        """Run an operation in the background, see `request.start`. Raises as `driver` does."""
+        """Start an operation in the background (see `request.start`). See `driver` for possible errors."""
 
     def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
         """Return this process's instance of a component class, creating it on first use."""
@@ -194,23 +203,23 @@ class Node(Protocol):
 
     @property
     def background(self) -> dict[Background, None]:
-        """What must go on in a forked child and after a restart. Each adds and removes itself."""
+        """The background work to resume in a forked child or after a restart. Each item adds and removes itself."""
 
     def register_now(self, subject: object) -> None:
         """Register a declared resource if that is still pending, and raise the error if it fails."""
 
 
 class NodeDriver(RequestDriver, Protocol):
-    """The node thread, as the API uses it. `ClientDriver` is the real one; the simulator has another."""
+    """The API's interface to the node thread. `ClientDriver` is the real implementation, and the simulator has its own."""
 
     start_error: CoordError | None
-    """Why it could not start."""
+    """The error that prevented the driver from starting, if any."""
     fatal: CoordError | None
-    """What has stopped it since."""
+    """The error that stopped the driver after it had started, if any."""
     replica: Replica
-    """Of the eventual maps. It can be replaced until `begin`."""
+    """The replica of the eventual maps. It may be replaced until `begin` is called."""
     read_only_claims: Claims | None
-    """Those of its key, if that is read-only."""
+    """The claims of the node's key if that key is read-only, otherwise None."""
 
     @property
     def view(self) -> SessionView: ...
@@ -220,13 +229,13 @@ class NodeDriver(RequestDriver, Protocol):
 
     @property
     def shard_count(self) -> int:
-        """0 until it is known."""
+        """The number of shards, or 0 if it is not known yet."""
 
     def begin(self) -> None:
-        """Begin to start, and return at once."""
+        """Start the driver in the background and return immediately."""
 
     def start(self) -> None:
-        """Begin, if necessary, and wait until it has started."""
+        """Start the driver if necessary, and wait until it is running."""
 
     def stop(self, timeout_seconds: float) -> None: ...
 
@@ -249,29 +258,29 @@ class Component(Protocol):
     """A helper object that exists once per cluster object and process, such as the transaction coordinator."""
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Clean up, without raising. The cluster object already refuses operations, so run them with `run`."""
+        """Clean up without raising. Use `run` for any operations, because the cluster object already refuses them."""
 
 
 class Stalls:
     """
-    A `Component`: why the projections and consumer groups of this process are stuck.
+    A `Component` that tracks why this process's projections and consumer groups are stuck.
 
     Attributes:
-        sources: For each worker that runs: its kind, its name, and a function that returns its error.
+        sources: The kind and name of each running worker, and a function that returns its current error.
     """
 
     def __init__(self, node: Node) -> None:
         self.sources: dict[object, tuple[str, str, Callable[[], Exception | None]]] = {}
 
     def stats(self) -> list[tuple[str, str, str]]:
-        """Kind, name and the class of the error, for each one that is stuck."""
+        """Return the kind, name and error class name of each worker that is stuck."""
         errors = [(kind, name, error()) for kind, name, error in list(self.sources.values())]
         return sorted(
             {(kind, name, type(error).__name__) for kind, name, error in errors if error is not None}
         )
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """The workers end by themselves."""
+        """Do nothing, because the workers stop automatically when the cluster is closed."""
 
 
 class PersistentComponent(Component, Protocol):
@@ -282,38 +291,44 @@ class PersistentComponent(Component, Protocol):
 
 
 class Background(Protocol):
-    """Work that runs beside the application for as long as the handle does, for example a watch with a callback."""
+    """Work that runs alongside the application for the lifetime of the cluster object, such as a watch with a callback."""
 
     @property
     def needs_loop(self) -> bool:
-        """Whether it runs in a task."""
+        """True if the work runs in an asyncio task instead of a thread."""
 
     @property
     def _was_cancelled(self) -> bool:
-        """Whether its task has ended with its event loop. It then goes on in the next loop that uses the handle."""
+        """
+        True if the task stopped with its event loop. The work then resumes in the next loop that uses the cluster
+        object.
+        """
 
     def resume(self) -> None:
-        """The handle has a new driver: go on there. Must not wait. With `needs_loop`, it is called in the event loop."""
+        """
+        Resume the work on the node's new driver, without blocking. If `needs_loop` is true, this is called in the event
+        loop.
+        """
 
 
 AnyComponent = TypeVar("AnyComponent", bound=Component)
 
 
 def ensure_running(node: Node) -> NodeDriver:
-    """Start the node, unless it runs. Raises as `Node.driver` does."""
+    """Start the node if it is not running, and return its driver. See `Node.driver` for possible errors."""
     return node.driver
 
 
 def ask_gen(
     node: Node, kind: RequestKind, body: bytes, sequence: int = 0, to: Destination = None
 ) -> OpGen[list[Any]]:
-    """Ask the cluster within the node's request timeout. Returns the fields of the reply. For the rest, see `Request`."""
+    """Send a request with the node's request timeout, and return the fields of the reply. See `Request` for the arguments."""
     reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence, to=to)
     return commands.decode_reply(reply)
 
 
 def deadline_of(node: Node, timeout: float | None) -> int:
-    """When a wait ends that begins now. It is never shorter than `timeout`, although the clock rounds down."""
+    """Return the deadline for a wait of `timeout` seconds from now, rounded up so that the wait is never too short."""
     if timeout is None:
         return FOREVER_MS
     wait_ms = milliseconds(timeout, "timeout", low=0, high=10**12)
@@ -335,5 +350,9 @@ def retry_in_outage_gen(node: Node, deadline_ms: int, attempt: Callable[[], OpGe
         except (NoQuorum, Overloaded) as error:
             if node.clock() >= deadline_ms:
                 raise
-            log.warning("a wait goes on: %s", error, extra={"event": "wait.stalled"})
+            log.warning(
+                "still waiting, because the cluster is unavailable: %s",
+                error,
+                extra={"event": "wait.stalled"},
+            )
         yield Pause(RETRY_INTERVAL_SECONDS)

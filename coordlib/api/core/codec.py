@@ -1,20 +1,22 @@
 """
-Keys and values of maps as canonical bytes, the same on every machine and in every version. `compare_and_set` compares these
-bytes. What services get and return is encoded in the same way.
+The canonical encoding of map keys and values, which is the same on every machine and in every version.
 
-A value comes back as it was put. It has one of these types, and not a subclass of them:
+`compare_and_set` compares the encoded bytes. The arguments and results of services use the same encoding.
+
+A value is decoded exactly as it was written. It must have one of these types, and subclasses are not accepted:
 
 * None, bool, int (64 bits), float (finite), str, bytes;
-* list, tuple, and dict (with str keys, whose order is not kept);
+* list, tuple, and dict (with str keys, whose order is not preserved);
 * datetime, date, Decimal (finite, with at most 1,000 digits and an exponent within 10,000 of zero), UUID.
 
-Two values have the same bytes if they are equal and Python writes them alike. So these differ: 1, 1.0 and True; [1] and (1,);
-Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime keeps its `ZoneInfo`. Of any other time zone it
-keeps the offset from UTC.
+Two values have the same encoding if they are equal and Python also prints them the same way. The following therefore
+differ: 1, 1.0 and True; [1] and (1,); Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime
+keeps its `ZoneInfo`. For any other kind of time zone, only the UTC offset is kept.
 
-Everything else is refused before it is sent. For other types, give the map a `Codec`.
+Values of other types are rejected before they are sent. To store them, give the map a `Codec`.
 
-Keys are str, bytes or int. Their bytes sort as the keys do: this is the order of a map.
+Keys are str, bytes or int. Their encodings sort in the same order as the keys themselves, which defines the order of a
+map.
 """
 
 from __future__ import annotations
@@ -59,11 +61,11 @@ DECIMAL_EXPONENT_MAX: Final = 10_000
 _MANTISSA_LIMIT: Final = 10**DECIMAL_DIGITS_MAX
 
 OBJECT_TAG: Final = 27
-"""[type name, arguments...], for types without a tag of their own. Source: http://cbor.schmorp.de/generic-object"""
+"""The CBOR tag of [type name, arguments...], for types without their own. Source: http://cbor.schmorp.de/generic-object"""
 
 
 class Codec(NamedTuple):
-    """Converts the values of a map to bytes and back. Equal values must give equal bytes."""
+    """A pair of functions that convert a map's values to and from bytes. Equal values must produce equal bytes."""
 
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
@@ -76,7 +78,11 @@ _TOO_DEEP: Final = f"values may be nested {DEPTH_MAX} deep, and this one is deep
 
 
 class Unfit(Exception):
-    """A part of a value does not fit. `path` leads to it, the last step first: ["[3]", ".lines"]."""
+    """
+    Raised when part of a value cannot be stored or does not match its declared type.
+
+    `path` locates that part, innermost step first, as in ["[3]", ".lines"].
+    """
 
     def __init__(self, why: str) -> None:
         self.why = why
@@ -91,25 +97,25 @@ class Unfit(Exception):
 
 class _Walk:
     """
-    Checks a value, and puts tags where CBOR needs them.
+    A traversal that validates a value and adds the CBOR tags that it needs.
 
-    It ends as soon as the value is certainly too large: lists that share items can stand for more than any memory holds.
+    It stops as soon as the value is known to be too large, because lists that share items can expand beyond any memory.
 
     Attributes:
-        is_canonical: Whether cbor2 writes the result canonically without its canonical mode, which is much slower.
+        is_canonical: True if cbor2 will encode the result canonically without its much slower canonical mode.
     """
 
     is_canonical = True
     has_arrays = False
-    _size = 0  # encoded, at least
+    _size = 0  # a lower bound on the encoded size
 
     def convert(self, value: Any, depth: int = 0) -> Any:
         """
-        The value as cbor2 encodes it.
+        Validate `value` and convert it to a form that cbor2 can encode.
 
         Raises:
-            Unfit: It cannot be stored.
-            UsageError: It is too large.
+            Unfit: The value cannot be stored.
+            UsageError: The value is too large.
         """
         kind = type(value)
         self._size += len(value) if kind is str or kind is bytes else 1
@@ -263,10 +269,10 @@ def encode_value(value: Any, root: str = "value") -> bytes:
     Encode a value canonically.
 
     Args:
-        root: What an error calls the value: "value['lines'][3] cannot be stored".
+        root: The name of the value in error messages, as in "value['lines'][3] cannot be stored".
 
     Raises:
-        UsageError: A part of it cannot be stored, or it is longer than 1 MiB.
+        UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
     """
     walk = _Walk()
     try:
@@ -282,10 +288,10 @@ def encode_value(value: Any, root: str = "value") -> bytes:
 
 def decode_value(data: bytes) -> Any:
     """
-    Decode a value. This takes time in proportion to its size, even if a hostile client has written it.
+    Decode a value. The time taken is proportional to the size of `data`, even if a hostile client wrote it.
 
     Raises:
-        CBORError: `encode_value` has not written this.
+        CBORError: `data` was not produced by `encode_value`.
     """
     return cbor.decode_untrusted(data, tags=_TAGS, depth_max=3 * DEPTH_MAX)
 
@@ -297,11 +303,11 @@ CANONICAL: Final = Codec(encode_value, decode_value)
 
 
 Span: TypeAlias = tuple[bytes, bytes | None]
-"""Encoded keys from the first one on, and before the second one. None: there is no end."""
+"""A range of encoded keys, from an inclusive start to an exclusive stop. A stop of None means no upper bound."""
 
 EVERYTHING: Final[Span] = (b"", None)
 
-# The first byte of an encoded key is its type. So integers come first, then bytes, then strings.
+# The first byte of an encoded key is its type, so integers sort first, followed by bytes and then strings.
 _INT: Final = b"\x01"
 _BYTES: Final = b"\x02"
 _STR: Final = b"\x03"
@@ -310,9 +316,10 @@ _INT_OFFSET: Final = 1 << 63
 
 def encode_key(key: Any) -> bytes:
     """
-    Encode the key of a map: str, bytes or int. bool is refused, because True and 1 are the same key of a dict.
+    Encode a map key, which must be str, bytes or int. bool is rejected, because a dict treats True and 1 as the same
+    key.
 
-    Encoded keys of one type sort as Python sorts the keys.
+    Encoded keys of the same type sort in the same order as the original keys.
 
     Raises:
         UsageError: The key has another type, cannot be encoded, or is longer than 4 KiB.
@@ -337,7 +344,7 @@ def encode_key(key: Any) -> bytes:
 
 
 def decode_key(data: bytes) -> Any:
-    """The key that `encode_key` has encoded."""
+    """Decode a key that was encoded by `encode_key`."""
     kind = data[:1]
     if kind == _STR:
         return data[1:].decode()
@@ -348,10 +355,13 @@ def decode_key(data: bytes) -> Any:
 
 def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
     """
-    The range of keys that begin with `prefix`, from `start` on and before `stop`. It has only keys of their type.
+    Return the range of encoded keys that start with `prefix` and lie between `start` (inclusive) and `stop`
+    (exclusive).
+
+    The range only contains keys of the same type as the arguments.
 
     Raises:
-        UsageError: They are of several types, or of a wrong one.
+        UsageError: The arguments have different types, or a type that is not allowed.
     """
     given = [bound for bound in (prefix, start, stop) if bound is not None]
     if not given:
@@ -361,7 +371,7 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
     if type(prefix) is int:
         raise UsageError(f"a prefix must be str or bytes; got {prefix!r}")
     first = encode_key(given[0])[:1] if prefix is None else encode_key(prefix)
-    # The type is never 0xFF. So there is always a byte to increment.
+    # The type byte is never 0xFF, so there is always a byte to increment.
     body = first.rstrip(b"\xff")
     end = body[:-1] + bytes([body[-1] + 1])
     if start is not None:
@@ -370,7 +380,7 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
 
 
 def encode_name(name: str, what: str) -> bytes:
-    """Encode the name of a map, a lock or the like. `what` is for the error."""
+    """Validate and encode the name of a map, lock or similar object. `what` names the kind of object in error messages."""
     if not isinstance(name, str) or not name:
         raise UsageError(f"the name of a {what} must be a non-empty str; got {name!r}")
     try:

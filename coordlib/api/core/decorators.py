@@ -1,8 +1,8 @@
 """
-What `@locked`, `@transactional` and `@leader_only` accept.
+Checks on the functions passed to `@locked`, `@transactional` and `@leader_only`.
 
-They protect a function while it runs. Code that it leaves for later would run without the protection. So they refuse such a
-function: when they decorate it if that shows, and otherwise when it returns.
+These decorators only protect a function while it is running, so any code that it defers would run unprotected. Such a
+function is rejected when it is decorated if that can be detected, and otherwise when it returns.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ T = TypeVar("T")
 
 def check_function(function: Callable[..., Any], example: str, *, needs_async: bool = False) -> bool:
     """
-    Check a function that is about to be decorated. Returns whether it is an `async def`.
+    Check that `function` can be decorated, and return True if it is a coroutine function.
 
     Args:
-        example: How the decorator is written, for errors.
-        needs_async: The decorator is that of an `AsyncCluster`.
+        example: An example of the decorator's usage, for error messages.
+        needs_async: True if the decorator belongs to an `AsyncCluster`.
 
     Raises:
-        UsageError: It is no function.
-        FlavourError: It is a generator, or a plain function that would block the event loop.
+        UsageError: The argument is not a function.
+        FlavourError: The function is a generator, or is a plain function that would block the event loop.
     """
     if inspect.isclass(function) and inspect.getmembers(function, inspect.isfunction):
         raise UsageError(
@@ -42,7 +42,7 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
     called = function
     while isinstance(called, functools.partial):
         called = called.func
-    bodies = (called, type(called).__call__)  # the second one is that of a callable object
+    bodies = (called, type(called).__call__)  # the second covers callable objects
     if any(inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body) for body in bodies):
         raise FlavourError(
             f"{_name_of(function)} is a generator: its code would run after the call, without protection. Use a `with` "
@@ -51,17 +51,18 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
     is_async = any(map(inspect.iscoroutinefunction, bodies))
     if needs_async and not is_async:
         raise FlavourError(
-            f"{_name_of(function)} is no `async def`: use a Cluster to decorate plain functions"
+            f"{_name_of(function)} is not an `async def`: use a Cluster to decorate plain functions"
         )
     return is_async
 
 
 def check_result(function: Callable[..., Any], result: T) -> T:
     """
-    Returns the result of a decorated function.
+    Return the result of a decorated function, after checking that it does not contain deferred code.
 
     Raises:
-        FlavourError: Its code has not run yet. It does not run later, if that can be prevented.
+        FlavourError: The result is a coroutine, generator or similar object whose code has not run yet. Where possible,
+            it is closed or cancelled so that the code never runs.
     """
     if result is None:
         return result
@@ -84,14 +85,17 @@ def check_result(function: Callable[..., Any], result: T) -> T:
 
 
 def _is_unentered(result: object) -> bool:
-    """Whether it is made for a `with` block. A file, a connection or a path is of use without one."""
+    """Return True if `result` is only useful in a `with` statement, unlike a file, a connection or a path."""
     return isinstance(result, AbstractContextManager | AbstractAsyncContextManager) and not (
         hasattr(result, "close") or hasattr(result, "aclose") or isinstance(result, os.PathLike)
     )
 
 
 def _hides_coroutine(function: Callable[..., Any]) -> bool:
-    """Whether a plain function wraps an `async def`. Other functions may return data that can be awaited."""
+    """
+    Return True if `function` is a plain wrapper around an `async def`. Other functions may legitimately return
+    awaitables.
+    """
     return inspect.iscoroutinefunction(inspect.unwrap(function)) and not inspect.iscoroutinefunction(function)
 
 

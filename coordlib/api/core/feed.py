@@ -1,17 +1,19 @@
 """
-How a watch or a subscription resumes: it gets the changes of a map, or the events of streams, each once and in order.
+Resumable feeds, which deliver map changes to watches and events to subscriptions, once and in order.
 
-A `Feed` long-polls a member from its cursor: the last revision or position that it has seen (see `node.member.local_queries`).
-Any member can answer. So it resumes from its cursor after a reconnect, a change of leader or a restart. The history that the
-members keep anyway is the only buffer: a slow consumer costs no memory.
+A `Feed` long-polls a member starting from its cursor, which is the last revision or position that it has seen (see
+`node.member.local_queries`). Because any member can answer, the feed resumes from its cursor after a reconnect, a
+change of leader or a restart. The only buffer is the history that the members retain anyway, so a slow consumer uses no
+extra memory.
 
-Everything that follows changes keeps one contract:
+Everything that follows changes obeys the same contract:
 
-* The start is fixed by the call that makes it. For tasks, see `AsyncFeedIterator`.
-* Each reply moves the cursor on, also if nothing that is wanted has changed.
-* A member that is silent, behind or without a leader is left for another one (see `node.client.local_queries`).
-* If no member answers, or the history lacks changes, an iterator raises. What runs in the background logs a warning and goes
-  on, if need be from a new copy of the state.
+* The starting point is fixed by the call that creates the feed. For asyncio, see `AsyncFeedIterator`.
+* Each reply advances the cursor, even if it contains nothing of interest.
+* If a member is unresponsive, lagging or has no leader, the feed switches to another member (see
+  `node.client.local_queries`).
+* If no member answers, or changes are missing from the history, an iterator raises. Background work instead logs a
+  warning and continues, reloading the state if necessary.
 """
 
 from __future__ import annotations
@@ -43,22 +45,23 @@ RETRY_SECONDS: Final = 0.1
 
 @lru_cache(maxsize=4)
 def _answer(reply: bytes) -> list[Any]:
-    """Decode a reply once for all that have asked the same."""
+    """Decode a reply. The result is cached so that feeds that sent the same query can share it."""
     return commands.decode_reply(reply)
 
 
 class Feed:
     """
-    What comes after a place. It is fetched when it is wanted.
+    A source of the changes or events after a cursor (a revision or position), which it fetches on demand.
 
     Args:
-        question: Makes the query for what comes after a place. Its reply is a place to go on after, and a list.
+        question: A function that builds the query for the items after a cursor. The reply is the next cursor and a list
+            of items.
 
     Attributes:
-        found: Fetched, and not returned yet.
-        since: The place after it.
-        index: Of the shard that it is from, if the feed follows several.
-        others: The parts of all other shards in `since`.
+        found: The items that have been fetched but not yet returned.
+        since: The cursor that follows the items in `found`.
+        index: The index of the shard that `found` came from, if the feed follows several shards.
+        others: The parts of `since` that belong to all the other shards.
     """
 
     index = others = 0
@@ -69,37 +72,37 @@ class Feed:
         self._question = question
         self.since = since
         self.found: deque[Any] = deque()
-        self.request: Request | None = None  # waits now
+        self.request: Request | None = None  # the poll in progress
 
     def interrupt(self, node: Node) -> None:
-        """End the present wait. Any thread may call this."""
+        """Interrupt the poll that is in progress, if any. This method is thread-safe."""
         if (request := self.request) is not None:
             node.driver.submit(Interruption(request))
 
     def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
-        """What `poll_gen` finds. Raises as it does."""
+        """Poll for the next items with `poll_gen`, remove them from `found` and return them."""
         yield from self.poll_gen(until_ms)
         found, self.found = self.found, deque()
         return list(found)
 
     def poll_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
-        """`fill_gen` for callers that go on while no member answers: it logs that, and does not raise NoQuorum."""
+        """Fetch the next items like `fill_gen`, but log a warning instead of raising NoQuorum if no member answers."""
         try:
             yield from self.fill_gen(until_ms)
         except NoQuorum as error:
             if not self._has_warned:
-                log.warning("changes do not arrive: %s", error, extra={"event": "feed.stalled"})
+                log.warning("changes are not arriving: %s", error, extra={"event": "feed.stalled"})
             self._has_warned = True
         else:
             self._has_warned = False
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
         """
-        Fetch what comes next to `found`, which is empty. Waits until there is something, but not for ever.
+        Fetch the next items into `found`, which must be empty. Wait until there are some, or until the poll times out.
 
         Raises:
-            RevisionCompacted: Some of it is no longer kept, or a restore has lost its revision or position.
-            NoQuorum: No member has answered within the request timeout. The next call goes on.
+            RevisionCompacted: Some of the items have been dropped, or the cursor was lost in a restore.
+            NoQuorum: No member answered within the request timeout. The next call resumes from the same cursor.
         """
         body, deadline_ms = self._next_question(), self._deadline_ms()
         self.request = Request(RequestKind.LOCAL_QUERY, body, min(until_ms, deadline_ms))
@@ -114,7 +117,8 @@ class Feed:
             return
         finally:
             self.request = None
-        if reply and body == self._next_question():  # not interrupted, and no other task has fetched the same
+        # Not interrupted, and not already fetched by another task.
+        if reply and body == self._next_question():
             up_to, rows = _answer(reply)
             self._accept(max(self.since, up_to), rows)  # the member may be behind
 
@@ -125,21 +129,22 @@ class Feed:
         return self._question(self.since)
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
-        self.since, self.found = up_to, deque(rows)  # without a call between them, where Ctrl-C could come
+        self.since, self.found = up_to, deque(rows)  # no call in between, so Ctrl-C cannot separate them
 
 
 class ShardsFeed(Feed):
     """
-    Follows all shards. A place has one part for each of them, see `positions`. Each fetch is from one shard.
+    A feed that follows all shards. Its cursor has one part per shard (see `positions`), and each fetch comes from one
+    shard.
 
-    A question waits at each shard, also between two fetches. The shards that have answered take turns.
+    A poll stays outstanding at every shard, even between fetches. The shards that have answered are served in turn.
     """
 
     def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
         super().__init__(node, question, since)
         self._router = Router(node, lambda: node)
-        self._asked: dict[int, Request] = {}  # by shard, the oldest first
-        self._early: Request | None = None  # has the deadline of its caller, so its timeout is no error
+        self._asked: dict[int, Request] = {}  # by shard, oldest first
+        self._early: Request | None = None  # uses its caller's deadline, so a timeout is not an error
         self._joins: deque[Request] = deque()
 
     def interrupt(self, node: Node) -> None:
@@ -161,13 +166,14 @@ class ShardsFeed(Feed):
                 )
             yield Join(self._add, end_ms)
         except NoQuorum:
-            self._asked = {}  # no node thread has ended them: for example, they are those of the parent process
+            # No node thread completed them, perhaps because they belong to the parent process.
+            self._asked = {}
             if until_ms < deadline_ms:
                 return
             raise
         index = self._answered()
         if index < 0 or self.found:
-            return  # another task was first
+            return  # another task got there first
         request = self._asked.pop(index)
         if isinstance(request.error, Overloaded):
             yield Pause(RETRY_SECONDS)
@@ -183,7 +189,10 @@ class ShardsFeed(Feed):
             self.since, self.found = since, found
 
     def _ask(self, index: int, deadline_ms: int, *, is_early: bool) -> None:
-        """Ask a shard, unless it has the same question. That of shard 0 ends the wait at its deadline."""
+        """
+        Send a poll to shard `index`, unless an identical one is outstanding. Shard 0's poll enforces the caller's
+        deadline.
+        """
         before = self._asked.get(index)
         body = self._question(part_of(self.since, index))
         if before is not None:
@@ -199,7 +208,7 @@ class ShardsFeed(Feed):
             self._early = request
 
     def _answered(self) -> int:
-        """The index of a shard whose question has ended, or -1."""
+        """Return the index of a shard whose poll has completed, or -1 if there is none."""
         ended = (index for index, asked in self._asked.items() if asked.reply is not None or asked.error)
         return next(ended, -1)
 
@@ -216,7 +225,7 @@ class ShardsFeed(Feed):
 
 
 class FeedIteratorBase(Generic[T]):
-    """What the iterators for threads and for tasks share. Unless it has begun, the feed follows from now on."""
+    """The base class of the sync and async iterators over a feed. Unless `has_begun` is true, the feed starts from now."""
 
     def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
         self._node = node
@@ -225,33 +234,34 @@ class FeedIteratorBase(Generic[T]):
         self._is_closed = False
 
     def close(self) -> None:
-        """End it, also for a thread or task that waits in it. Any thread may call this, and more than once."""
+        """Stop the iteration and wake any thread or task that is waiting in it. This method is thread-safe and idempotent."""
         self._is_closed = True
-        with suppress(CoordError):  # the node is closed, or the parent's: nothing waits any more
+        # The node is closed or belongs to the parent process, so nothing is waiting.
+        with suppress(CoordError):
             self._feed.interrupt(self._node)
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
-        """The present place, by an `OrderedQuery`."""
+        """Return the current revision or position, using an `OrderedQuery`."""
         raise NotImplementedError
 
     @property
     def _found(self) -> deque[Any]:
-        """What comes next, as it was fetched."""
+        """The raw items that have been fetched but not yet returned."""
         return self._feed.found
 
     def _show(self, found: Any) -> T:
-        """One of `_found` as users see it."""
+        """Convert a raw item from `_found` to the object that the application receives."""
         raise NotImplementedError
 
     def _take(self) -> T:
-        """Return the next one. If Ctrl-C comes before that, the next call returns it."""
+        """Remove and return the next item. If Ctrl-C interrupts this method, the next call returns the same item."""
         found = self._found
         try:
             shown = self._show(found[0])
-        except CoordError:  # it cannot be read
+        except CoordError:  # the item cannot be decoded
             found.popleft()
             raise
-        del found[0]  # without a call after it, where Ctrl-C could come
+        del found[0]  # no call follows, so Ctrl-C cannot lose the item
         return shown
 
     def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
@@ -259,23 +269,23 @@ class FeedIteratorBase(Generic[T]):
             since = yield from self._now_gen(
                 deadline_ms or self._node.clock() + self._node.request_timeout_ms
             )
-            if not self._has_begun:  # by another task, or in the background
+            if not self._has_begun:  # another task or the background query may have been faster
                 self._feed.since, self._has_begun = since, True
 
     def _wait_gen(self) -> OpGen[None]:
-        """Wait until there is a next one, or until it is closed."""
+        """Wait until an item is available or the iterator is closed."""
         yield from self._begin_gen()
         while not self._found and not self._is_closed:
             yield from self._feed.fill_gen()
 
     def _next_gen(self) -> OpGen[T | None]:
-        """The next one. None: it is closed."""
+        """Wait for the next item and return it, or return None if the iterator is closed."""
         yield from self._wait_gen()
         return None if self._is_closed else self._take()
 
 
 class FeedIterator(FeedIteratorBase[T], Iterator[T]):
-    """For one thread at a time."""
+    """A blocking iterator over a feed. Only one thread may use it at a time."""
 
     def __next__(self) -> T:
         if not self._found and not self._is_closed:
@@ -293,15 +303,15 @@ class FeedIterator(FeedIteratorBase[T], Iterator[T]):
 
 class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     """
-    For tasks.
+    An asynchronous iterator over a feed.
 
-    The call that makes it cannot wait for the cluster. It sends the question for the start, and later writes of this process
-    are held back until the answer is there.
+    The call that creates the iterator cannot wait for the cluster. Instead, it sends a query for the starting point,
+    and this process's later writes are held back until the reply arrives.
     """
 
     def _begin_soon(self) -> None:
         def begin_gen() -> OpGen[None]:
-            with suppress(CoordError):  # the first wait asks again, and raises it
+            with suppress(CoordError):  # the first wait repeats the query and raises the error
                 yield from self._begin_gen(FOREVER_MS)
 
         if not self._has_begun:

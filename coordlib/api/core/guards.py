@@ -1,4 +1,4 @@
-"""Guarded writes: the cluster refuses them unless a lock still has the fencing token of their grant."""
+"""Guarded writes, which the cluster refuses unless a lock is still held with the fencing token of their grant."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ EncodedGuard = tuple[bytes, int] | None
 
 
 class Fence(NamedTuple):
-    """The condition that a lock on this node's shard is still held with this token."""
+    """The condition that the lock `key`, on the shard of `node`, is still held with the fencing token `token`."""
 
     node: Node
     key: bytes
@@ -22,7 +22,7 @@ class Fence(NamedTuple):
 
 
 class Guard(Protocol):
-    """The grant of a lock in the same cluster."""
+    """The interface of a lock's grant, which can guard a write in the same cluster."""
 
     def fence(self) -> Fence: ...
 
@@ -32,9 +32,11 @@ def fence_of(guard: Guard, node: Node) -> Fence:
     Check that a grant can guard a write on `node`, and return its fence.
 
     Raises:
-        UsageError: It is not a grant, or it comes from another shard or cluster, where the same token means something else.
-        StaleGrant: Its cluster object was closed, or it is known to be lost.
-        NoQuorum: It comes from another cluster object, and one of the two does not know its cluster's identity yet.
+        UsageError: `guard` is not a grant, or comes from another shard or cluster, where its token has a different
+            meaning.
+        StaleGrant: The grant's cluster object has been closed, or the grant is known to be lost.
+        NoQuorum: The grant comes from another cluster object, and one of the two does not know its cluster's identity
+            yet.
     """
     if not hasattr(guard, "fence"):
         raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}")
@@ -53,7 +55,7 @@ def fence_of(guard: Guard, node: Node) -> Fence:
 
 
 def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
-    """Encode the optional guard of a write as (lock, token). Raises as `fence_of` does."""
+    """Encode the optional guard of a write as (lock, token). See `fence_of` for possible errors."""
     if guard is None:
         return None
     fence = fence_of(guard, node)

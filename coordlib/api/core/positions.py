@@ -1,8 +1,9 @@
 """
-Positions of events in a cluster with shards.
+Event positions in a sharded cluster.
 
-Each shard numbers its own events. A position has one *part* of 64 bits for each shard, that of shard 0 lowest. So it is an
-ordinary position as long as only shard 0 has events. The position of one event has only the part of its shard.
+Each shard numbers its own events. A position has one 64-bit *part* per shard, with shard 0 in the lowest bits, so it is
+an ordinary number as long as only shard 0 has events. The position of a single event contains only the part for its own
+shard.
 
 Disk: applications, projections and consumer groups store positions.
 """
@@ -43,12 +44,12 @@ def with_part(position: int, index: int, part: int) -> int:
 
 
 def index_of(position: int) -> int:
-    """The index of the last part that is not 0. For one event, that is its shard."""
+    """Return the index of the highest non-zero part of `position`. For a single event, this is the index of its shard."""
     return max(0, position.bit_length() - 1) // _BITS
 
 
 def parts_of(position: int) -> list[int]:
-    """Up to the last one that is not 0. Those of a negated position are negated."""
+    """Split `position` into its per-shard parts, up to the last non-zero one. A negated position gives negated parts."""
     if position < 0:
         return [-part for part in parts_of(-position)]
     return [part_of(position, index) for index in range(index_of(position) + 1)]
@@ -59,38 +60,42 @@ def join(parts: Iterable[int]) -> int:
 
 
 def latest(one: int, other: int) -> int:
-    """The position that has the events of both."""
+    """Return the per-shard maximum of two positions, which covers the events of both."""
     if one <= _PART_MAX and other <= _PART_MAX:
         return one if one > other else other
     return join(map(max, zip_longest(parts_of(one), parts_of(other), fillvalue=0)))
 
 
 def earliest(positions: Iterable[int]) -> int:
-    """The position that has only the events that all of these have."""
+    """Return the per-shard minimum of `positions`, which covers only the events that they all cover."""
     return join(map(min, zip(*map(parts_of, set(positions)), strict=False)))
 
 
 def reaches(one: int, other: int) -> bool:
-    """Whether the first position has all events of the second."""
+    """Return True if the position `one` is at or beyond the position `other` on every shard."""
     return one >= other and (one <= _PART_MAX or latest(one, other) == one)
 
 
 def distance(start: int, end: int) -> int:
-    """The number of events that only `end` has."""
+    """Return the number of events that the position `end` covers and `start` does not."""
     return sum(parts_of(latest(start, end) - start))
 
 
 def just_before(event: int) -> int:
-    """The position before that of one event, in its shard."""
+    """Return the position immediately before the position `event`, within the same shard."""
     return event - (1 << (_BITS * index_of(event)))
 
 
 def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCompacted:
-    """The error of one shard, for a reader of all that was at `after`. So this one can go on after `oldest` - 1."""
+    """
+    Convert an error from the shard `index` into an error for a reader of all shards that had reached `after`.
+
+    The reader can then resume after `oldest - 1` of the new error.
+    """
     oldest = with_part(after, index, error.oldest - 1) + 1
     return RevisionCompacted(error.message, **error.details | {"revision": after, "oldest": oldest})
 
 
 def storable(position: int) -> int | str:
-    """A position as a value of a map, which has no numbers beyond 64 bits. `int` reads it."""
+    """Convert `position` to a value that a map can store, using a string if it exceeds 64 bits. `int` converts it back."""
     return position if abs(position) <= _PART_MAX else str(position)

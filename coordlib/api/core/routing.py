@@ -1,13 +1,14 @@
 """
-How a handle reaches the shard of its name. See docs/internals/adr/0015-shards.md.
+Routing of requests to the shard that owns a name. See docs/internals/adr/0015-shards.md.
 
-A `ClusterNode` is the *root*: it talks to shard 0, and has a node for each other shard. A handle gets a `Shard` instead of
-the root. In a cluster without shards it gets the root itself, and its requests go straight to the driver.
+A `ClusterNode` is the *root*. It communicates with shard 0, and has a node for each of the other shards. In a cluster
+without shards, an API object such as a map is given the root itself, and its requests go straight to the driver.
 
-Otherwise every operation runs on a `Router`. That sends each request to the shard of the handle, unless `Request.to` names
-another one, or all of them.
+In a sharded cluster, the object is given a `Shard` instead, and every operation runs on a `Router`. The router sends
+each request to the object's shard, unless `Request.to` specifies another shard or all of them.
 
-Invariant: a request for a name is sent only when the number of shards is known, and only to the shard of the name's tag.
+Invariant: a request for a name is sent only when the number of shards is known, and only to the shard of the name's
+tag.
 """
 
 from __future__ import annotations
@@ -60,12 +61,12 @@ T = TypeVar("T")
 
 class Shard:
     """
-    A `Node` for the names with one tag. It shares everything but the driver with its root.
+    A `Node` for the names that share one shard tag. It delegates everything except the driver to its root.
 
     Args:
-        name: One of these names, for errors.
-        apart: A name with another tag that the handle needs, too. That is an error as soon as the cluster is known to have
-            shards.
+        name: One of the names with this tag, for error messages.
+        apart: A name with a different tag that the same operation also needs. This becomes an error as soon as the
+            cluster is known to have shards.
     """
 
     def __init__(self, root: Node, name: str, tag: str, apart: str | None = None) -> None:
@@ -85,7 +86,7 @@ class Shard:
 
     @property
     def index(self) -> int:
-        """Of the shard. It is 0 until the number of shards is known."""
+        """The index of the shard, or 0 while the number of shards is unknown."""
         if self._index is None and self.root.shard_count:
             self._index = shard_of(self.tag, self.root.shard_count)
         return self._index or 0
@@ -101,7 +102,7 @@ class Shard:
 
     @property
     def driver(self) -> NodeDriver:
-        first = self.root.driver  # the first use of a handle starts all shards of its member
+        first = self.root.driver  # the first use of a cluster object starts all of its member's shards
         return self.node.driver if self.index else first
 
     @property
@@ -151,10 +152,11 @@ class Shard:
 
 class Router:
     """
-    A `RequestDriver` for all shards. It is the only place that chooses the shard of a request.
+    A `RequestDriver` that sends each request to the right shard. No other code chooses the shard of a request.
 
     Args:
-        home: Returns the node of the handle, for the requests that have no destination. Calls go to shard 0, as services do.
+        home: A function that returns the node to use for requests without a destination. Service calls always go to
+            shard 0, where services are registered.
     """
 
     def __init__(self, node: Node, home: Callable[[], Node]) -> None:
@@ -165,14 +167,14 @@ class Router:
         return self._node.clock()
 
     def submit(self, request: Request) -> None:
-        """It never raises: the request ends with the error."""
+        """Send `request` to its shard or shards. Errors are stored in the request instead of being raised."""
         node, to = self._node, request.to
         if to is None:
             home = self._home()
             to = home.index if isinstance(home, Shard) and request.kind != RequestKind.CALL else 0
         if isinstance(to, int):
             shard = node.shard(to)
-            # Without a driver nothing waits, so an interruption starts none.
+            # If the shard has no driver, nothing is waiting, so an interruption must not start one.
             (shard.submit if isinstance(request, Interruption) else shard.send)(request)
         elif node.shard_count > 1:
             _send_to_all(node, request, to)
@@ -184,7 +186,7 @@ class Router:
 
 
 def _send_to_all(node: Node, request: Request, to: AllShards) -> None:
-    """End a request with the merged replies of all shards."""
+    """Send a copy of `request` to every shard, and complete it with their merged replies."""
     count = node.shard_count
     replies: dict[int, list[Any]] = {}
     ended: list[Request] = []
@@ -215,10 +217,11 @@ def _send_to_all(node: Node, request: Request, to: AllShards) -> None:
 
 def sender(node: Node, home: Callable[[], Node] | None = None) -> RequestDriver:
     """
-    What takes the requests of this node's operations. Raises as its `driver` does.
+    Return the driver or router to which this node's operations submit requests. See `Node.driver` for possible errors.
 
     Args:
-        home: See `Router`; by default the node itself. A transaction knows its shard only when it has used a name.
+        home: See `Router`. It defaults to `node`. A transaction passes a function, because it only learns its shard
+            when it first uses a name.
     """
     driver = node.driver
     return driver if node.shard_count == 1 else Router(node, home or (lambda: node))
@@ -233,22 +236,27 @@ def index_of(node: Node) -> int:
 
 
 def shard_for(node: Node, name: str, default_tag: str = "") -> Node:
-    """The node for the handle of a name. A `Shard` stays as it is: so a recipe keeps all its derived names together."""
+    """
+    Return the node that serves the object called `name`.
+
+    A `Shard` is returned unchanged, so that a recipe keeps all of its derived names on one shard.
+    """
     if node.shard_count == 1 or isinstance(node, Shard) or not isinstance(name, str):
-        return node  # the handle refuses what is no name
+        return node  # the caller rejects an invalid name
     return Shard(node, name, tag_of(name, default_tag))
 
 
 def stream_shard(node: Node, name: str) -> Node:
-    """`shard_for` a stream. All streams without braces are together, so their events keep one order."""
+    """Return the node that serves the stream `name`. Streams without braces share a shard, so their events have one order."""
     return shard_for(node, name, EVENTS_TAG)
 
 
 def together(node: Node, other: Node) -> Node:
     """
-    The node for one log entry that has the names of both. The other one may belong to another handle of the cluster.
+    Return the node for a single log entry that involves the names of both nodes.
 
-    It compares tags, not shards: names that share a shard by chance must not hide a mistake.
+    `other` may belong to a different cluster object. Tags are compared instead of shards, so that names that happen to
+    share a shard do not hide a mistake.
 
     Raises:
         UsageError: The cluster has shards, and the tags differ.
@@ -274,18 +282,19 @@ def _apart(one: str, other: str) -> UsageError:
 
 def count_gen(node: Node, before: Request | None = None) -> OpGen[int]:
     """
-    The number of shards. A client learns it from the first answer of a member.
+    Return the number of shards, querying a member first if this client has not learnt it yet.
 
     Args:
-        before: The request that waits for this. The question has its deadline, and needs a leader only if it does.
+        before: The request that is waiting for the number. The query uses its deadline, and only needs a leader if that
+            request does.
 
     Raises:
-        NoQuorum: The cluster does not answer.
+        NoQuorum: The cluster did not answer.
     """
     if not node.shard_count:
         is_local = before is not None and before.kind in (RequestKind.LOCAL_QUERY, RequestKind.COPY_QUERY)
         deadline_ms = node.clock() + node.request_timeout_ms if before is None else before.deadline_ms
-        is_local |= isinstance(before, OrderedQuery)  # it must leave before the session opens
+        is_local |= isinstance(before, OrderedQuery)  # it must be sent before the session opens
         kind = RequestKind.LOCAL_QUERY if is_local else RequestKind.QUERY
         yield Request(kind, Transactions.read.encode(), deadline_ms)
         if not node.shard_count:
@@ -294,7 +303,7 @@ def count_gen(node: Node, before: Request | None = None) -> OpGen[int]:
 
 
 def ask_each_gen(node: Node, kind: RequestKind, body: bytes) -> OpGen[list[list[Any]]]:
-    """Ask one shard after the other. Returns the fields of each reply."""
+    """Send the same request to each shard in turn, and return the fields of each reply."""
     replies = []
     for index in range((yield from count_gen(node))):
         replies.append((yield from ask_gen(node, kind, body, to=index)))
@@ -302,11 +311,11 @@ def ask_each_gen(node: Node, kind: RequestKind, body: bytes) -> OpGen[list[list[
 
 
 def once_routable(node: Node, operation: OpGen[T]) -> OpGen[T]:
-    """The operation, whose requests wait until the shard of the node is known."""
+    """Wrap `operation` so that its requests wait until the node's shard is known."""
     if not isinstance(node, Shard) or (node.shard_count and node.apart is None):
         return operation
 
-    held: list[Request] = []  # detached requests only undo others, so they wait until another is sent
+    held: list[Request] = []  # detached requests only undo others, so hold them until another is sent
 
     def step_gen(step: Step) -> OpGen[Any]:
         if not isinstance(step, Request) or isinstance(step, Join):
@@ -324,7 +333,7 @@ def once_routable(node: Node, operation: OpGen[T]) -> OpGen[T]:
 
 
 def _through_gen(step_gen: Callable[[Step], OpGen[Any]], operation: OpGen[T]) -> OpGen[T]:
-    """Run an operation, with `step_gen` in place of each of its steps."""
+    """Run `operation`, passing each step that it yields through `step_gen`."""
     resume: Callable[[Any], Step] = operation.send
     result: Any = None
     while True:

@@ -57,7 +57,7 @@ Moment = Literal["before_commit", "on_commit", "on_abort"]
 
 
 class ScopeRole(Enum):
-    """The part that this process plays in a transaction."""
+    """The role that this process plays in a transaction."""
 
     INITIATOR = auto()  # it began the transaction, and will commit it
     SERVICE = auto()  # it runs a call of `cluster.service`
@@ -66,18 +66,19 @@ class ScopeRole(Enum):
 
 class Scope:
     """
-    What all the code in one transaction shares in this process.
+    The state that is shared by all the code running in one transaction in this process.
 
     Attributes:
         work: The transaction's id, deadline and participants.
-        buffer: Its reads and pending writes of the replicated state.
-        is_async: Whether it belongs to an `AsyncCluster`, whose hooks may be coroutines.
-        blocks_event_loop: Whether a plain `with` began it in a coroutine.
-        inner_blocks: The nested blocks that have joined it and are still running.
-        fail: Records why the work so far may be half done, such as an exception that has left a nested block.
-        transaction: Returns the public object that began it, or None once the application has dropped that.
-        revision: The revision of its replicated changes, once they are committed.
-        enlisting: Held while a branch is added, because several threads may enlist the same resource.
+        buffer: The transaction's reads and pending writes of the replicated state.
+        is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
+        blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
+        inner_blocks: The nested blocks that have joined the transaction and are still running.
+        fail: A function that records why the work so far may be incomplete, such as an exception that left a nested
+            block.
+        transaction: A function that returns the public transaction object, or None once the application has dropped it.
+        revision: The revision of the replicated changes, once they are committed.
+        enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
     """
 
     def __init__(
@@ -105,12 +106,12 @@ class Scope:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this is a forked child, and the transaction belongs to its parent."""
+        """True if this process is a forked child and the transaction belongs to its parent."""
         return self._process is not fork.process()
 
     @property
     def is_open(self) -> bool:
-        """Whether code can still add work. The scope closes just before the commit or the rollback."""
+        """True while work can still be added. The scope closes just before the commit or the rollback."""
         return not self.buffer.is_closed and not self.is_inherited
 
     def check_active(self) -> None:
@@ -125,7 +126,10 @@ class Scope:
     # -- hooks
 
     def add_hook(self, moment: Moment, hook: Hook, async_hook: Hook | None = None) -> None:
-        """Add a hook. If a task ends the transaction, it awaits `async_hook()` instead, if there is one."""
+        """
+        Register `hook` to run at `moment`. If a task finishes the transaction, it awaits `async_hook()` instead, if
+        given.
+        """
         self.check_active()
         if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
             raise UsageError(
@@ -149,7 +153,10 @@ class Scope:
         return bool(self._hooks["on_commit"] or self._hooks["on_abort"])
 
     def before_commit_gen(self) -> OpGen[None]:
-        """Run the application's last code in the transaction: its hooks and the flushes of ORMs. Each may cause more."""
+        """
+        Run the before-commit hooks and flush ORM sessions, repeating until none are left, because each may trigger
+        more.
+        """
         hooks = self._hooks["before_commit"]
         while True:
             if hooks:
@@ -161,12 +168,15 @@ class Scope:
                 yield step
             else:
                 break
-            self.buffer.check_open()  # so that the timeout ends a cycle
+            self.buffer.check_open()  # so that the timeout breaks an endless cycle
         if self.inner_blocks:
             self.work.doom("an inner block has not ended, so its work may be half done")
 
     def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:
-        """Call the hooks for an outcome, where None means unknown. Their exceptions are only logged."""
+        """
+        Call the on-commit or on-abort hooks, logging any exceptions. If the outcome is unknown (None), only log a
+        warning.
+        """
         if is_committed is None:
             log.warning(
                 "the hooks of a transaction are not called, because its outcome is not known yet",
@@ -206,7 +216,7 @@ class Scope:
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
-        """See `Transaction.savepoint`."""
+        """Undo the block's buffered writes and hooks if it raises. This implements `Transaction.savepoint`."""
         self.buffer.check_open()
         if self._savepoints is None:
             self._savepoints = _Savepoints()
@@ -234,7 +244,7 @@ _entered_savepoints: ContextVar[Iterable[_Savepoint]] = ContextVar("coordlib_sav
 
 
 class _Savepoints:
-    """The open savepoints of a transaction. It detects when undoing one would also undo the work of another task."""
+    """The open savepoints of a transaction, tracked to detect when rolling one back would undo another task's work."""
 
     def __init__(self) -> None:
         self._open: set[_Savepoint] = set()
@@ -261,7 +271,7 @@ class _Savepoints:
 class _BlockState(Enum):
     RUNNING = auto()
     LEFT = auto()  # copies of its context may still refer to it
-    DROPPED = auto()  # the application dropped the transaction without ending it, and has not been told yet
+    DROPPED = auto()  # the application dropped the transaction unfinished, and no error has been raised yet
 
 
 class TransactionBlock:
@@ -279,7 +289,7 @@ class TransactionBlock:
 
     @property
     def encloses_caller(self) -> bool:
-        """Whether the current context is inside this block's transaction."""
+        """True if the current context is inside this block's transaction."""
         block = current_block.get()
         while block is not None and block.scope is not self.scope:
             block = block.outer
@@ -297,15 +307,16 @@ class TransactionBlock:
             current_block.set(block)
 
     def drop(self) -> None:
-        """Make the next operation inside this block raise, and leave the block then."""
+        """Mark the transaction as abandoned, so that the next operation inside this block raises and leaves the block."""
         self._state = _BlockState.DROPPED
 
     def remove_if_stale(self) -> bool:
         """
-        Remove this block, the innermost one, from a context that should no longer be in it. Return True if it did.
+        Remove this innermost block from the current context if the context should no longer be in it. Return True if
+        removed.
 
         Raises:
-            UsageError: Its transaction was dropped. The block has been removed.
+            UsageError: The block's transaction was abandoned. The block has been removed.
         """
         if THREADS_INHERIT_CONTEXT and self._is_inherited_by_thread():
             current_block.set(None)
@@ -336,7 +347,7 @@ class TransactionBlock:
 
 
 current_block: ContextVar[TransactionBlock | None] = ContextVar("coordlib_transaction", default=None)
-"""The innermost block of any cluster object. It may be stale, so use the functions below unless None is all that matters."""
+"""The innermost block on any cluster object. It may be stale, so use the functions below except to test for None."""
 
 _probe: ContextVar[object] = ContextVar("coordlib_probe")
 
@@ -348,13 +359,16 @@ def _innermost_block() -> TransactionBlock | None:
 
 
 def innermost_scope() -> Scope | None:
-    """Return the caller's innermost transaction, of any cluster object. Raise `UsageError` once if it was dropped."""
+    """Return the caller's innermost transaction on any cluster object. If it was abandoned, raise `UsageError` once."""
     block = _innermost_block()
     return None if block is None else block.scope
 
 
 def current_scope(node: Node) -> Scope | None:
-    """Return the caller's innermost transaction on the cluster object of `node`. Raises as `innermost_scope` does."""
+    """
+    Return the caller's innermost transaction on the cluster object of `node`. See `innermost_scope` for possible
+    errors.
+    """
     block = _innermost_block()
     while block is not None and block.scope.node is not root_of(node):
         block = block.outer
@@ -362,7 +376,7 @@ def current_scope(node: Node) -> Scope | None:
 
 
 def current_buffer(node: Node) -> WriteBuffer | None:
-    """Return the buffer of `current_scope`, and tie that transaction to the shard of `node`."""
+    """Return the write buffer of the caller's transaction, if any, and bind that transaction to the shard of `node`."""
     scope = current_scope(node)
     if scope is None:
         return None

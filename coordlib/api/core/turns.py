@@ -1,11 +1,13 @@
-"""Callers of `@transactional` functions take turns when they conflict.
+"""
+Turns, which make the callers of `@transactional` functions queue up when they conflict.
 
-A *subject* is what they conflict about, such as a key. Its turn is a lock of the cluster, so it is first come, first served
-among all processes. A caller takes it after a conflict. A caller that reads the subject meanwhile finds it taken, and queues
-up too. Without conflicts nobody takes a turn, and a read costs no further request.
+A *subject* is the thing that the callers conflict over, such as a key. The turn for a subject is a cluster lock, so it
+is granted in arrival order across all processes. A caller takes the turn after a conflict. Another caller that reads
+the subject in the meantime finds the turn taken, and joins the queue. Without conflicts, no turn is taken and a read
+needs no extra request.
 
-Safety never rests on a turn: the commit checks the reads in any case. So every failure here is ignored, and a waiter takes the
-turn away from a holder that is slow or dead.
+Safety never depends on a turn, because the commit always validates the reads. All failures here are therefore ignored,
+and a waiter takes the turn away from a holder that is slow or dead.
 """
 
 from __future__ import annotations
@@ -35,14 +37,18 @@ def _lock_of(subject: Part) -> bytes:
 
 class Turn:
     """
-    The turn of one call, over all its runs. It has all its subjects or none, so turns cannot deadlock.
+    The queueing state of one call to a `@transactional` function, kept across its retries.
+
+    The turns for all of the call's subjects are acquired together, so callers cannot deadlock.
 
     Args:
-        ignored: Subjects that do not make a reader queue up.
+        ignored: The subjects for which a read never joins the queue.
 
     Attributes:
-        may_wait: Whether the present run may wait at a read. It may not while it holds what the turn's holder may need.
-        may_restart: Whether such a run is given up instead, so that the next one has the turn.
+        may_wait: True if the current attempt may wait at a read. It is False while the attempt holds something that the
+            holder of the turn might need.
+        may_restart: True if an attempt that cannot wait should be abandoned, so that the next attempt can take the
+            turn.
     """
 
     def __init__(self, node: Node, timeout_ms: int, ignored: set[Part]) -> None:
@@ -50,18 +56,19 @@ class Turn:
         self.may_wait = self.may_restart = True
         self._node = node
         self._ignored = ignored
-        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # after so long a holder loses its turn
-        self._deadline_ms = node.clock() + timeout_ms - self._hold_ms  # the rest is for a run without it
+        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # how long a holder may keep its turn
+        # Leaves time for an attempt without the turn.
+        self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
         self._withdrawal: Withdrawal | None = None
 
     def check_for(self, subject: Part) -> Part | None:
-        """The condition that nobody has the turn for this subject. None: a read need not ask."""
+        """Return the condition that no other caller holds the turn for `subject`, or None if the read need not check."""
         if self.subjects or subject in self._ignored or not (self.may_wait or self.may_restart):
             return None
         return Locks.is_free.part(_lock_of(subject))
 
     def take_gen(self, shard: Node, subject: Part) -> OpGen[bool]:
-        """Wait for the turn, for this subject and all earlier ones. False: there was nothing new to wait for."""
+        """Wait for the turn for `subject` and all earlier subjects. Return False if there was nothing new to wait for."""
         if subject not in self.subjects and len(self.subjects) < SUBJECTS_MAX:
             self.subjects.append(subject)
             self.end()
@@ -77,7 +84,10 @@ class Turn:
         return True
 
     def _wait_gen(self, ask: Request, locks: list[bytes]) -> OpGen[bool]:
-        """Wait for a while. Returns whether the wait is over."""
+        """
+        Wait briefly for the turn and return True if it was granted. Otherwise, evict any holder that has kept it too
+        long.
+        """
         view, until_ms = ask.view, min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
         assert view is not None
         query = Locks.acquisition.encode(locks[0], view.session_id, ask.sequence)
@@ -92,7 +102,7 @@ class Turn:
         return False
 
     def end(self) -> None:
-        """Pass the turn on, or leave the queue. Idempotent. It neither blocks nor raises."""
+        """Release the turn or leave the queue. This method is idempotent, and never blocks or raises."""
         if self._withdrawal is not None:
             self._node.submit(Withdrawal(self._withdrawal.command, self._withdrawal.undo))
             self._withdrawal = None

@@ -1,16 +1,18 @@
 """
-Values of a declared type: `cluster.map("orders", value_type=Order)`.
+Encoding of values with a declared type, as in `cluster.map("orders", value_type=Order)`.
 
-The type is one that `codec` stores, a dataclass, a named tuple, a TypedDict, a pydantic model, a msgspec struct, an Enum, or a
-list, tuple, set, dict or union of such types. An object is stored as the dict of its fields. Therefore:
+The type can be anything that `codec` supports, a dataclass, a named tuple, a TypedDict, a pydantic model, a msgspec
+struct, an Enum, or a list, tuple, set, dict or union of these. An object is stored as a dict of its fields, which has
+two consequences:
 
-* A field that an old value does not have gets its default. For fields that the class does not have, see `versions`.
-* Without a `value_type` the values of the same map are dicts.
+* A field that is missing from an old value gets its default. For stored fields that the class lacks, see `versions`.
+* If the same map is opened without a `value_type`, its values are dicts.
 
-Invariant: a value comes back equal. Each one is read back before it is stored, and refused if it differs.
+Invariant: decoding a value gives an equal value. Each value is decoded again before it is stored, and rejected if it
+differs.
 
-pydantic and msgspec convert and check their own objects. This module does not import them: an application with such a class
-has imported its library.
+pydantic and msgspec convert and validate their own objects. This module does not import them, because an application
+that has such a class has already imported the library.
 """
 
 from __future__ import annotations
@@ -59,10 +61,10 @@ _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
     Decimal: Decimal,
     UUID: lambda value: UUID(int=value.int),
 }
-"""The types that `codec` stores, and how an object of a subclass becomes one of the type itself."""
+"""The types that `codec` stores, each with a function that converts an instance of a subclass to the exact type."""
 
 EQUAL_HASHES_MAX: Final = 64
-"""The number of items of one set, or keys of one dict, that may have the same hash."""
+"""The maximum number of items in one set, or keys in one dict, that may have the same hash."""
 
 _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
@@ -72,10 +74,11 @@ _BUILT_IN: Final = frozenset([*_PLAIN, *_DICTS, *_SETS, *_SEQUENCES, Any, Union,
 
 class TypedCodec(Codec):
     """
-    The codec of a `value_type`.
+    The codec for a map's `value_type`.
 
     Attributes:
-        has_classes: Whether values may hold objects of the application's classes, of which other versions may exist.
+        has_classes: True if values may contain instances of the application's classes, which can exist in several
+            versions.
     """
 
     has_classes: bool
@@ -83,10 +86,10 @@ class TypedCodec(Codec):
 
 def codec_for(value_type: Any, root: str = "value") -> TypedCodec:
     """
-    The codec for values of a type. `root` is what an error calls the value.
+    Return a codec for values of `value_type`. `root` is the name of the value in error messages.
 
-    `encode` raises UsageError if a value has another type or would not come back equal, or if there is no way to store the
-    type. `decode` raises Unfit if the data does not fit the type.
+    The codec's `encode` raises UsageError if a value has the wrong type, would not be decoded as an equal value, or has
+    a type that cannot be stored. Its `decode` raises Unfit if the data does not match the type.
     """
 
     def decode(data: bytes) -> Any:
@@ -108,7 +111,7 @@ def codec_for(value_type: Any, root: str = "value") -> TypedCodec:
 
 
 def _resolve(kind: Any) -> Any:
-    """The type that a name or an annotated type stands for."""
+    """Return the underlying type of a NewType, type alias, or `Annotated` or `Final` annotation."""
     if isinstance(kind, NewType):
         return _resolve(kind.__supertype__)
     if type(kind).__name__ == "TypeAliasType":  # the `type` statement of Python 3.12
@@ -132,16 +135,17 @@ def _has_classes(kind: Any) -> bool:
 
 def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
     """
-    Convert a value of type `kind` to one that `codec` stores, or back if it `is_stored`.
+    Convert a value of type `kind` to a form that `codec` can store or, if `is_stored` is true, convert it back.
 
     Raises:
-        Unfit: It does not have this type.
-        UsageError: There is no way to store this type.
+        Unfit: The value does not match the type.
+        UsageError: The type cannot be stored.
     """
     if kind is type(value) and kind in _PLAIN:
         return value
     origin, arguments = kind, ()
-    if type(kind) is not type or kind is object:  # not for plain classes: it would take a fifth of a replay
+    # Skipped for plain classes, where it would take a fifth of the replay time.
+    if type(kind) is not type or kind is object:
         kind = _resolve(kind)
         origin, arguments = get_origin(kind) or kind, get_args(kind)
     if kind is Any:
@@ -162,7 +166,7 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
 
 
 def _expect(kind: type, value: Any) -> Any:
-    # A datetime is a date for type checkers, but it equals none.
+    # Type checkers accept a datetime as a date, but it never compares equal to one.
     if not isinstance(value, kind) or (kind is date and isinstance(value, datetime)):
         name = "dict" if kind is abc.Mapping else kind.__name__
         raise Unfit(f"it must be {name}, and is {type(value).__name__}")
@@ -170,7 +174,7 @@ def _expect(kind: type, value: Any) -> Any:
 
 
 def _convert_plain(kind: type, value: Any) -> Any:
-    if kind is float and isinstance(value, int):  # as type checkers have it
+    if kind is float and isinstance(value, int):  # type checkers accept an int as a float
         return float(value) if abs(value) <= 1 << 53 else int(value)  # a float would round a larger one
     return _PLAIN[kind](_expect(kind, value))
 
@@ -184,7 +188,7 @@ def _convert_literal(options: tuple[Any, ...], value: Any, is_stored: bool) -> A
 
 
 def _convert_dict(arguments: tuple[Any, ...], value: Any, is_stored: bool) -> dict[Any, Any]:
-    """An int as a key is stored as its digits, as in JSON."""
+    """Convert the keys and values of a dict to or from their stored form. Integer keys are stored as strings, as in JSON."""
     key_kind, kind = (*arguments, Any, Any)[:2]
 
     def convert_key(key: Any) -> Any:
@@ -206,7 +210,7 @@ def _convert_dict(arguments: tuple[Any, ...], value: Any, is_stored: bool) -> di
 
 
 def _check_hashes(items: Collection[Any]) -> None:
-    """Refuse items whose set would take quadratic time to build. The hashes of numbers and UUIDs are predictable."""
+    """Reject items whose set would take quadratic time to build. The hashes of numbers and UUIDs are predictable."""
     if len(items) > EQUAL_HASHES_MAX:
         hashes = _call(lambda: sorted(map(hash, items)), "set")
         if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
@@ -214,7 +218,7 @@ def _check_hashes(items: Collection[Any]) -> None:
 
 
 def _convert_items(origin: type, arguments: tuple[Any, ...], value: Any, is_stored: bool) -> Any:
-    """A set is stored as a sorted list."""
+    """Convert a sequence or a set to or from its stored form. A set is stored as a sorted list."""
     is_set = origin in _SETS
     _expect(list if is_set and is_stored else origin, value)
     if origin is tuple and arguments and arguments[-1] is not ...:
@@ -236,7 +240,7 @@ def _convert_items(origin: type, arguments: tuple[Any, ...], value: Any, is_stor
 def _convert_parts(
     parts: Iterable[tuple[Any, Any]], kind_of: Callable[[Any], Any], place: str, is_stored: bool
 ) -> dict[Any, Any]:
-    """Convert the fields or items of a value. `place` is how an error shows the name of a part."""
+    """Convert each field or item of a value. `place` is the format string that shows its name in an error's path."""
     converted = {}
     for name, value in parts:
         try:
@@ -248,7 +252,10 @@ def _convert_parts(
 
 
 def _convert_union(union: Any, value: Any, is_stored: bool) -> Any:
-    """Convert by the type that fits best: the value's own, or else the class that has the most similar fields."""
+    """
+    Convert `value` using the best-matching member of `union`: its own type, or else the class with the most similar
+    fields.
+    """
 
     def distance(kind: Any) -> tuple[bool, int]:
         names = field_names(get_origin(kind) or kind) if type(value) is dict else None
@@ -266,10 +273,12 @@ def _convert_union(union: Any, value: Any, is_stored: bool) -> Any:
 
 def _check_equal(value: Any, back: Any) -> None:
     """
-    Compare objects field by field: their own `==` may compare identities, or leave fields out.
+    Check that `back`, the result of encoding and decoding `value`, is equal to `value`.
+
+    Objects are compared field by field, because their own `==` may compare identities or ignore some fields.
 
     Raises:
-        Unfit: They differ.
+        Unfit: The values differ.
     """
     parts: Iterable[tuple[str, Any, Any]] = ()
     names = None if isinstance(value, tuple) else field_names(type(value))
@@ -297,14 +306,14 @@ def _check_equal(value: Any, back: Any) -> None:
 
 
 def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
-    """Convert an object to what is stored."""
+    """Convert an instance of the class `kind` to its stored form, which is normally a dict of its fields."""
     if is_typeddict(kind):
         kinds = _fields(kind, arguments)
         parts = _expect(dict, value).items()
         return _convert_parts(parts, lambda name: kinds.get(name, Any), "[{!r:.50}]", is_stored=False)
     if field_names(kind) is None and not issubclass(kind, Enum):
         raise Unfit(str(_unknown(kind)))  # another type of a union may fit
-    if type(value) is not kind:  # an object of a subclass would not come back as one
+    if type(value) is not kind:  # an instance of a subclass would be decoded as the base class
         raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
     if isinstance(value, Enum):
         return value.value
@@ -312,7 +321,7 @@ def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
         dump = partial(value.model_dump, by_alias=False, round_trip=True, warnings="error")
         return _call(lambda: _plain(dump()), kind.__name__)
     if hasattr(kind, "__struct_fields__"):
-        # A struct does not check its fields when it is made.
+        # A struct does not validate its fields when it is constructed.
         return _struct_parts(_restore(kind, arguments, _struct_parts(value)))
     kinds = _fields(kind, arguments)
     parts = _call(lambda: [(name, getattr(value, name)) for name in kinds], kind.__name__)
@@ -320,7 +329,7 @@ def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
 
 
 def _restore(kind: Any, arguments: tuple[Any, ...], stored: Any) -> Any:
-    """Make an object from what was stored."""
+    """Build an instance of the class `kind` from its stored form."""
     if issubclass(kind, Enum):
         make = partial(kind, stored)
     elif hasattr(kind, "model_validate"):
@@ -336,7 +345,7 @@ def _restore(kind: Any, arguments: tuple[Any, ...], stored: Any) -> Any:
 
 
 def _construct(kind: Any, parts: dict[str, Any]) -> Any:
-    """Fields that the constructor does not take are set afterwards, also in a frozen object."""
+    """Instantiate `kind` from its fields. Fields that the constructor does not accept are set afterwards, even if frozen."""
     if missing := sorted(getattr(kind, "__required_keys__", set()) - parts.keys()):
         raise ValueError(f"it lacks {missing[0]!r}")
     declared = getattr(kind, "__dataclass_fields__", {})
@@ -348,7 +357,7 @@ def _construct(kind: Any, parts: dict[str, Any]) -> Any:
 
 
 def _find_field_names(kind: Any) -> Iterable[str] | None:
-    """None: it is no class with fields."""
+    """Return the field names of `kind`, or None if it is not a class with fields."""
     if hasattr(kind, "__dataclass_fields__"):
         return [field.name for field in fields(kind)]
     if is_typeddict(kind):
@@ -363,7 +372,10 @@ field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
 
 
 def _find_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
-    """The fields of a class, with their types. The arguments of a generic class replace its type variables."""
+    """
+    Return the type of each field of the class `kind`, substituting `arguments` for the type variables of a generic
+    class.
+    """
     names = field_names(kind)
     if names is None:
         raise _unknown(kind)
@@ -391,9 +403,10 @@ _fields: Callable[[Any, tuple[Any, ...]], dict[str, Any]] = cache(_find_fields)
 
 def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
     """
-    The structure of a type at any depth: names, types and defaults of fields, and members of enums.
+    Return a recursive description of a type, covering the names, types and defaults of fields and the members of enums.
 
-    It is the same in each process, and after a class with fields was renamed. `outer` are the types that contain it.
+    The description is the same in every process, and does not change when a class with fields is renamed. `outer` lists
+    the enclosing types, so that recursive types can be described.
 
     Raises:
         UsageError: An annotation is not a type.
@@ -417,7 +430,7 @@ def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
 
 
 def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any, Any, Any]]:
-    """Name, type, default and default factory of each field."""
+    """Return the name, type, default and default factory of each field of the class `kind`."""
     if hasattr(kind, "__pydantic_fields__"):
         infos = kind.__pydantic_fields__.items()
         return [(name, info.annotation, info.default, info.default_factory) for name, info in infos]
@@ -433,8 +446,8 @@ def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any,
 
 
 def _describe_default(kind: Any, default: Any, factory: Any) -> str:
-    """Empty if there is no default, or if it is another one each time, as a new id is."""
-    with suppress(Exception):  # of the application's factory, too
+    """Return a field's encoded default in hex, or "" if it has none or if it varies between calls, like a generated id."""
+    with suppress(Exception):  # the application's factory may raise too
         values = (factory(), factory()) if callable(factory) else (default, default)
         first, second = (encode_value(_convert(kind, value, is_stored=False)) for value in values)
         if first == second:
@@ -448,7 +461,7 @@ def _struct_parts(struct: Any) -> Any:
 
 
 def _plain(value: Any) -> Any:
-    """Convert what pydantic leaves as it is, for example sets and URLs."""
+    """Convert the values that pydantic's dump leaves unconverted, such as sets and URLs, to storable types."""
     if isinstance(value, set | frozenset):
         return sorted(map(_plain, value), key=encode_value)
     if type(value) in (list, tuple):
@@ -459,7 +472,7 @@ def _plain(value: Any) -> Any:
 
 
 def _call(function: Callable[[], Any], what: str) -> Any:
-    """Run code of the application's classes, which check their fields as they like."""
+    """Call `function`, which runs the application's own validation code, and convert any exception to Unfit."""
     try:
         return function()
     except Exception as error:

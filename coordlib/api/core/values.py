@@ -1,4 +1,4 @@
-"""What the handles of all maps share: how they store their values, and their type variables."""
+"""The value encoding and type variables that are shared by all kinds of map."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 __all__ = ["HasValues"]
 
 if TYPE_CHECKING:
-    # Type checkers know this module, installed or not. Thanks to the defaults, `Map` is short for `Map[Any, Any]`, and `get`
-    # and `pop` need no overloads. But mypy does not accept None as the value of a parameter of type `DefaultOrNone`.
+    # Type checkers can resolve typing_extensions even if it is not installed. Thanks to the defaults, `Map` is short
+    # for `Map[Any, Any]`, and `get` and `pop` need no overloads. However, mypy does not accept None as the value of a
+    # parameter of type `DefaultOrNone`.
     from typing import Never
 
     from typing_extensions import TypeVar
@@ -31,7 +32,7 @@ else:
 
 
 class HasValues(Generic[K, V]):
-    """A map with a name, whose values have a type or a codec."""
+    """The base class of all maps, which holds the map's name and encodes and decodes its values with a type or a codec."""
 
     def __init__(self, name: str, codec: Codec | None, value_type: type[V] | None) -> None:
         if value_type is not None:
@@ -45,7 +46,7 @@ class HasValues(Generic[K, V]):
         self._is_own_codec = self._is_typed or codec in (
             None,
             CANONICAL,
-        )  # so other errors are not about the value
+        )  # our own codecs only raise other errors because of a bug
 
     def _encode(self, value: V) -> bytes:
         try:
@@ -78,10 +79,10 @@ class HasValues(Generic[K, V]):
 
     def _merge(self, key: K, stored: bytes | None, data: bytes) -> bytes:
         """
-        Add the fields that only the stored value has to a new value. Another version of the class has written them.
+        Return the new value `data`, extended with any fields of `stored` that only another version of the class has.
 
         Raises:
-            ValueUnreadable: They cannot be kept.
+            ValueUnreadable: Those fields cannot be preserved.
         """
         if stored is None or not self._has_classes:
             return data
@@ -91,7 +92,7 @@ class HasValues(Generic[K, V]):
             raise self._unfit(key, stored, unfit) from None
 
     def _is_equal(self, stored: bytes | None, expected: bytes | None) -> bool:
-        """Whether a stored value is the expected one, also if another version of the class has written it."""
+        """Return True if `stored` represents the `expected` value, even if another version of the class wrote it."""
         if stored is None or expected is None or not self._is_typed:
             return stored == expected
         return versions.is_equal(self._codec, stored, expected)

@@ -1,10 +1,12 @@
 """
-Values that another version of their class has written, as in every rolling deploy.
+Support for values that were written by another version of their class, as happens in every rolling deployment.
 
-Nothing here looks at declarations. A stored value is decoded and encoded again: the result is what this version *knows* of it.
-Whatever the stored value has beyond that is *unknown*. So one rule serves dataclasses, pydantic and msgspec, at any depth.
+This module does not inspect class declarations. Instead, it decodes a stored value and encodes it again, which gives
+the *known* part of the value. Anything else in the stored value is *unknown*. The same rule therefore works for
+dataclasses, pydantic and msgspec, at any depth.
 
-A write is a three-way merge of the stored value, its known part and the new value. An unknown field stays with its object.
+A write is a three-way merge of the stored value, its known part and the new value. An unknown field stays with its
+object.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ __all__ = ["is_equal", "known_part", "merge", "merge_all"]
 
 
 def is_equal(codec: Codec, stored: bytes, expected: bytes) -> bool:
-    """Whether this version reads the stored value as the expected one."""
+    """Return True if this version of the class decodes `stored` as the `expected` value."""
     if stored == expected:
         return True
     known = known_part(codec, stored)
@@ -32,7 +34,11 @@ def is_equal(codec: Codec, stored: bytes, expected: bytes) -> bool:
 
 
 def _agrees(expected: Any, first: Any, second: Any) -> bool:
-    """Leave out what differs between two readings: a missing field whose default is a new id, or the time."""
+    """
+    Return True if `expected` matches two decodings of the same value, ignoring the parts in which the decodings differ.
+
+    They differ where a missing field has a varying default, such as a new id or the current time.
+    """
     if _is_same(first, second):
         return _is_same(expected, first)
     if type(expected) is type(first) is type(second) is dict:
@@ -45,10 +51,10 @@ def _agrees(expected: Any, first: Any, second: Any) -> bool:
 
 def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
     """
-    The new value, with the unknown fields of the stored one.
+    Return the value `new`, extended with the fields of `stored` that this version of the class does not have.
 
     Raises:
-        Unfit: They cannot be kept.
+        Unfit: Those fields cannot be preserved.
     """
     known = known_part(codec, stored)
     if known == stored:
@@ -64,7 +70,7 @@ def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
 
 
 def merge_all(codec: Codec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
-    """`merge` for the values of a key that has several."""
+    """Preserve unknown fields like `merge`, but for a key that holds several values."""
     readable = {each: known for each in stored if (known := known_part(codec, each)) is not None}
     for each in stored:
         if each not in readable:
@@ -74,7 +80,7 @@ def merge_all(codec: Codec, stored: Sequence[bytes], new: Sequence[bytes]) -> li
 
 
 def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
-    """Any part of a value that cannot be read may be unknown. So one of the new values must have all its parts."""
+    """Raise Unfit unless one of the `new` values has every field and item of `unreadable`, any of which may be unknown."""
     stored = _plain(unreadable)
     lost = [_lost_part(stored, each) for each in list(map(decode_value, new)) or [None]]
     if all(lost):
@@ -82,7 +88,7 @@ def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
 
 
 def _lost_part(stored: Any, new: Any) -> str:
-    """The path of a field or an item that only the stored value has; "" if there is none."""
+    """Return the path of a field or item that is in `stored` but not in `new`, or "" if there is none."""
     new_parts = _parts(new)
     for name, part in _parts(stored).items():
         if name not in new_parts:
@@ -101,7 +107,7 @@ def _parts(value: Any) -> dict[Any, Any]:
 def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) -> Any:
     if type(stored) is type(known) is type(new) is dict:
         if type(old_object) is not type(new_object):
-            return new  # another class of a union: the fields were those of the old one
+            return new  # a different class of a union, so the old fields do not apply
         merged = {name: part for name, part in stored.items() if name not in known} | new
         for name in new:
             if name in stored and name in known:
@@ -118,7 +124,7 @@ def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) 
 
 
 def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]) -> Sequence[Any]:
-    """Items have no names, so only an unchanged one can be found again."""
+    """Preserve the unknown fields of a list's items. Items have no names, so only unchanged items can be matched."""
     if not _has_unknown(stored, known):
         return new
     if len(stored) != len(known):
@@ -145,7 +151,7 @@ def _has_unknown(stored: Any, known: Any) -> bool:
 
 
 def known_part(codec: Codec, stored: bytes) -> bytes | None:
-    """A stored value as this version would write it. None: it cannot read it."""
+    """Return `stored` as this version of the class would encode it, or None if this version cannot decode it."""
     try:
         return codec.encode(codec.decode(stored))
     except (Unfit, CBORError, UsageError):
@@ -155,12 +161,12 @@ def known_part(codec: Codec, stored: bytes) -> bytes | None:
 def _plain(stored: bytes) -> Any:
     try:
         return decode_value(stored)
-    except CBORError:  # of another codec
+    except CBORError:  # written with another codec
         return None
 
 
 def _part(whole: Any, name: str) -> Any:
-    """What an object or a dict stores under a name."""
+    """Return the field or dict entry of `whole` that is stored under `name`, or None if there is none."""
     if isinstance(whole, Mapping):
         return whole.get(int(name) if name not in whole and name.isdecimal() else name)
     if name in getattr(whole, "__struct_encode_fields__", ()):  # msgspec can rename fields
@@ -169,5 +175,5 @@ def _part(whole: Any, name: str) -> Any:
 
 
 def _is_same(a: Any, b: Any) -> bool:
-    """Unlike `==`, it tells 1 from 1.0 and from True."""
+    """Return True if `a` and `b` have the same encoding. Unlike `==`, this distinguishes 1 from 1.0 and from True."""
     return encode_value(a) == encode_value(b)

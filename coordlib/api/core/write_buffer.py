@@ -1,11 +1,11 @@
 """
-The reads and writes of one transaction in the replicated state. Writes are sent with the commit.
+One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
-All reads are at one revision, which the first read pins. A later read of a key that has changed since then is a
-conflict: the application never sees values of different revisions. A second read of a key needs no request, and a
-transaction reads its own writes.
+All reads use one revision, which is pinned by the first read. Reading a key that has changed since that revision is a
+conflict, so the application never sees values from different revisions. Reading a key a second time needs no request,
+and a transaction sees its own writes.
 
-Keys and values are encoded here: see `codec`. The commit is in `api.transactions`.
+All keys and values in this module are already encoded (see `codec`). The commit itself is in `api.transactions`.
 """
 
 from __future__ import annotations
@@ -49,12 +49,13 @@ def scan_gen(
     revision: int | None = None,
 ) -> OpGen[tuple[int, list[bytes]]]:
     """
-    The revision of a map, and the first keys of a range at that revision. With values: key, value, key, value, ...
+    Read up to `limit` keys of a range at a single revision, and return that revision and the keys.
 
-    A large range comes in pages. The request timeout is that of each page. `ask` makes a request of a query.
+    Unless `keys_only` is true, the list alternates between keys and values. A large range is fetched in pages, and the
+    request timeout applies to each page. `ask` sends a query and returns its reply.
 
     Args:
-        revision: An earlier one that is wanted. None: the present one.
+        revision: The past revision to read, or None to read the current one.
     """
     step = 1 if keys_only else 2
     for attempt in range(SCAN_ATTEMPTS_MAX):
@@ -73,7 +74,7 @@ def scan_gen(
                 if flat:
                     start = flat[-step] + b"\0"
         except RevisionCompacted:
-            # The map has changed so much since the first page that its history no longer reaches back to it.
+            # The map has changed so much since the first page that its history no longer includes that revision.
             if revision is not None or attempt == SCAN_ATTEMPTS_MAX - 1:
                 raise
     raise AssertionError("unreachable")
@@ -81,17 +82,17 @@ def scan_gen(
 
 class WriteBuffer:
     """
-    One transaction's view of the replicated state. For one thread or task at a time.
+    One transaction's view of the replicated state. Only one thread or task may use it at a time.
 
     Args:
-        expires_ms: When the transaction times out.
-        turn: The turn of a decorated function.
-        why_read_only: The message for a write, if writes are refused.
+        expires_ms: The time at which the transaction times out.
+        turn: The `Turn` of the call, if the transaction runs a `@transactional` function.
+        why_read_only: The error message for a write to a read-only transaction.
 
     Attributes:
-        shard: The node for the names that it uses, as soon as it has used one.
-        refuse_use: Raises an error. It is set while the transaction has a resource that cannot prepare.
-        on_write: Called before each change, once the transaction has a savepoint.
+        shard: The node for the names that the transaction uses, once it has used one.
+        refuse_use: A function that raises an error. It is set while the transaction has a resource that cannot prepare.
+        on_write: A function that is called before each change, once the transaction has a savepoint.
     """
 
     def __init__(
@@ -112,15 +113,15 @@ class WriteBuffer:
         self._turn = None if is_read_only else turn
         if self._turn is not None:
             self._turn.may_wait = True
-        self._subject: Part | None = None  # of the conflict that a read has met
+        self._subject: Part | None = None  # the subject of the conflict that a read ran into
         self._node = node
         self._why_read_only = why_read_only
         self._pin: int | None = None
-        self._has_older_reads = False  # than the last lock that it took
+        self._has_older_reads = False  # some reads predate the last lock that was acquired
         self._reads: dict[Place, tuple[bytes | None, int]] = {}  # value and revision
-        # Map, range, limit -> what was found, and the condition that it is still there.
+        # Maps (map, range, limit) to the items found and the condition that they are unchanged.
         self._scans: dict[tuple[bytes, Span, int | None], tuple[dict[bytes, bytes], Part]] = {}
-        # Question -> results, and the condition that they still hold.
+        # Maps a query to its results and the condition that they still hold.
         self._answers: dict[Part, tuple[list[Any], Part]] = {}
         self._writes: dict[Place, bytes | None] = {}
         self._parts: dict[Part, Part] = {}  # writes to anything but maps
@@ -130,26 +131,26 @@ class WriteBuffer:
 
     def use(self, node: Node) -> None:
         """
-        Note the shard of a name that the transaction reads or writes.
+        Bind the transaction to the shard of `node`, because it reads or writes a name on that shard.
 
         Raises:
-            UsageError: It has a name that may be on another shard.
+            UsageError: The transaction has already used a name that may be on another shard.
         """
         if not self.is_closed:
             self.shard = together(self.shard, node)
 
     def lock_taken(self) -> None:
-        """A value that is read again under the lock must be the present one."""
+        """Record that a lock has been acquired, so that earlier reads are revalidated if they are repeated under the lock."""
         self._has_older_reads = self._pin is not None
         self.stop_waiting_for_turns()
 
     def stop_waiting_for_turns(self) -> None:
-        """Note that the transaction now holds something that the holder of a turn may need."""
+        """Stop waiting for turns, because the transaction now holds something that the holder of a turn may need."""
         if self._turn is not None:
             self._turn.may_wait = False
 
     def stop_restarting_for_turns(self) -> None:
-        """Note that the function may not run again, so that a read must not give up this run in order to get a turn."""
+        """Stop abandoning this attempt in order to take a turn, because the function cannot be run again."""
         if self._turn is not None:
             self._turn.may_restart = False
 
@@ -157,8 +158,10 @@ class WriteBuffer:
 
     def get_gen(self, name: bytes, key: bytes) -> OpGen[bytes | None]:
         """
+        Return the value of `key` in the map `name` as this transaction sees it, or None if the key does not exist.
+
         Raises:
-            TransactionConflict: It has changed since the first read.
+            TransactionConflict: The key has changed since the transaction's first read.
         """
         self._check_usable()
         place = (name, key)
@@ -174,13 +177,13 @@ class WriteBuffer:
 
     def ask_gen(self, question: Part, condition: Callable[..., Part]) -> OpGen[list[Any]]:
         """
-        Ask a query of any kind of state. The same question gets the same results again.
+        Run a query against any kind of replicated state. Repeating the same query returns the same results.
 
         Args:
-            condition: Makes the condition that the results still hold, from the results.
+            condition: A function that takes the results and returns the condition that they still hold.
 
         Raises:
-            TransactionConflict: Something that was read before has changed.
+            TransactionConflict: Something that the transaction read earlier has changed.
         """
         self._check_usable()
         if question not in self._answers:
@@ -191,12 +194,10 @@ class WriteBuffer:
         return self._answers[question][0]
 
     def _pin_gen(self, question: Part | None = None, *more: Part) -> OpGen[list[Any]]:
-        """
-        Ask at a moment at which everything read so far still holds, and `more` conditions. It becomes the pinned revision.
-        """
+        """Check that all earlier reads and the conditions `more` still hold, answer `question`, and pin that revision."""
         index, results = 0, []
         known = -1
-        # Other tasks may read meanwhile: ask until none has.
+        # Other tasks may read in the meantime, so repeat until no new reads have appeared.
         while known != (known := len(self._reads) + len(self._scans) + len(self._answers)):
             reads = self._read_conditions()
             failed, index, *results = yield from self._read_gen([*reads.values(), *more], question)
@@ -206,7 +207,7 @@ class WriteBuffer:
         return results
 
     def _read_gen(self, conditions: list[Part], question: Part | None) -> OpGen[list[Any]]:
-        """Ask `Transactions.read`. If another caller has the turn for the question, wait for the turn first."""
+        """Send a `Transactions.read` query. If another caller holds the turn for `question`, wait for the turn first."""
         turn = self._turn
         if turn is not None and question is not None and (is_free := turn.check_for(question)):
             body = Transactions.read.encode([*conditions, is_free], question)
@@ -234,14 +235,14 @@ class WriteBuffer:
         elif mod > self._pin:
             raise self._conflict(mod, question)
         elif value is None and (map_revision > self._pin or not map_revision):
-            # The key is missing now, and perhaps was not at the pinned revision.
+            # The key is missing now, but may have existed at the pinned revision.
             value, _, mod, _, _ = yield from self._pin_gen(question)
         return value, mod
 
     def scan_gen(
         self, name: bytes, span: Span = EVERYTHING, limit: int | None = None
     ) -> OpGen[dict[bytes, bytes]]:
-        """The first items of a range, in the order of the keys, with this transaction's own changes."""
+        """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
         start, stop = span
         own = {
@@ -249,7 +250,7 @@ class WriteBuffer:
             for (map_name, key), value in self._writes.items()
             if map_name == name and start <= key and (stop is None or key < stop)
         }
-        # This transaction may have deleted the first ones.
+        # Fetch extra items, because this transaction may have deleted some of the first ones.
         wanted = None if limit is None else limit + len(own)
         if (name, span, wanted) not in self._scans:
             self._scans[name, span, wanted] = yield from self._read_range_gen(name, span, wanted)
@@ -266,9 +267,9 @@ class WriteBuffer:
     def _read_range_gen(
         self, name: bytes, span: Span, limit: int | None
     ) -> OpGen[tuple[dict[bytes, bytes], Part]]:
-        """What the range holds, and the condition that this is still so."""
+        """Read a range from the cluster, and return its items together with the condition that they are unchanged."""
         if self._pin is None:
-            # The revision of a map may be an old one. The pin is the current revision.
+            # A map's revision may be old, whereas the pin must be the current revision.
             yield from self._pin_gen()
         pin = self._pin
         assert pin is not None
@@ -276,10 +277,10 @@ class WriteBuffer:
         revision, flat = yield from scan_gen(ask, name, span, limit, keys_only=False)
         start, stop = span
         if flat and len(flat) // 2 == limit:
-            stop = flat[-2] + b"\0"  # nothing is known of later keys
+            stop = flat[-2] + b"\0"  # later keys were not read
         condition = Maps.range_is_at.part(name, pin, start, stop)
         if self._pin != pin or not 0 < revision <= pin:
-            # The map has changed since the pinned revision, or is empty now and perhaps was not then.
+            # The map has changed since the pinned revision, or is empty now and may not have been empty then.
             yield from self._pin_gen(None, condition)
         return dict(zip(flat[::2], flat[1::2], strict=True)), condition
 
@@ -304,22 +305,22 @@ class WriteBuffer:
         *,
         keeps_expiry: bool = False,
     ) -> None:
-        """Set a key; None removes it. For the expiry, see `Maps.put_key`."""
+        """Buffer a write of `key`, or its removal if `value` is None. See `Maps.put_key` for the expiry arguments."""
         self._check_write(guard)
-        if keeps_expiry and (name, key) in self._writes:  # what this transaction has made of it
+        if keeps_expiry and (name, key) in self._writes:  # keep the expiry that this transaction has set
             kept_ms, keeps_expiry = self._expiries[name, key]
             ttl_ms = kept_ms or ttl_ms
-        self._writes.pop((name, key), None)  # so that it comes last
+        self._writes.pop((name, key), None)  # move it to the end
         self._writes[(name, key)] = value
         self._expiries[name, key] = (None if value is None else ttl_ms), keeps_expiry
 
     def write(self, question: Part, part: Part, guard: tuple[bytes, int] | None = None) -> None:
-        """Have the commit make a write to any kind of state. A later one for the same question replaces it."""
+        """Buffer the write `part` to state other than a map, replacing any earlier write for the same `question`."""
         self._check_write(guard)
         self._parts[question] = part
 
     def written(self, question: Part) -> Part | None:
-        """What `write` got for this question."""
+        """Return the write that was buffered for `question` by `write`, or None."""
         return self._parts.get(question)
 
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
@@ -345,8 +346,12 @@ class WriteBuffer:
 
     def check_open(self) -> None:
         """
+        Check that work done now can still be committed.
+
         Raises:
-            ForkedError, UsageError, TransactionAborted: The transaction can no longer commit what is done now.
+            ForkedError: The transaction belongs to the parent process.
+            UsageError: The transaction has finished.
+            TransactionAborted: The transaction has timed out.
         """
         if self._process is not fork.process():
             raise ForkedError(
@@ -389,11 +394,11 @@ class WriteBuffer:
         return bool(self._writes or self._parts)
 
     def has_written(self, subject: Part) -> bool:
-        """Whether it changes the answer to this question."""
+        """Return True if a buffered write would change the result of the query `subject`."""
         return subject in self._parts or subject[1:] in self._writes
 
     def subject_of_conflict(self, failed: int) -> Part | None:
-        """The read that has caused a conflict, if one has. `failed` is the place of the commit's failed condition, or -1."""
+        """Return the read that caused a conflict, or None. `failed` is the index of the commit's failed condition, or -1."""
         if failed < 0:
             return self._subject
         return list(self._read_conditions())[failed]
@@ -410,7 +415,11 @@ class WriteBuffer:
         return found
 
     def change(self, *, has_branches: bool) -> StateChange:
-        """The guards, conditions and writes of the commit. Reads alone need no conditions: they were at one revision."""
+        """
+        Return the guards, conditions and writes to send with the commit.
+
+        A transaction that only reads needs no conditions, because all of its reads used one revision.
+        """
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards)) if self._guards else StateChange()
         conditions = self._read_conditions().values()
