@@ -271,11 +271,11 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
 @pytest.mark.parametrize(
     ("how", "text"),
     [
-        ({"handlers": {}}, "a function for each type"),
+        ({"handlers": {}}, "a function for each event type"),
         ({"handlers": {"Paid": lambda event: (yield)}}, "nothing would iterate it"),
         ({"handlers": {"Account.deposited": print, Account.deposited: id}}, "two functions"),
-        ({"attempts": 0}, "attempts is"),
-        ({"after": None}, "after is"),
+        ({"attempts": 0}, "attempts must be"),
+        ({"after": None}, "after must be"),
         ({"retry_delay": -1}, "retry_delay"),
         ({"category": "order-1"}, "a category is"),
     ],

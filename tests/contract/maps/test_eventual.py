@@ -95,8 +95,8 @@ def test_each_strategy_has_its_values(cluster: coordlib.Cluster) -> None:
 
 WRONG_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
     ("counter", lambda m: m.put("a", 1), r"use add\(key, amount\)"),
-    ("counter", lambda m: m.add("a", 1.5), "a counter counts integers; got 1.5"),
-    ("set", lambda m: m.put("a", "text"), "is a list, because it keeps several; got 'text'"),
+    ("counter", lambda m: m.add("a", 1.5), "a counter only accepts integers; got 1.5"),
+    ("set", lambda m: m.put("a", "text"), "must be a list, because the map keeps several values per key; got 'text'"),
     ("max", lambda m: m.put("a", [1]), r"max compares int, float and str; got \[1\]"),
     ("max", lambda m: m.put("a", 1, ttl=5), "ttl= needs resolve='last-writer-wins'"),
     (None, lambda m: m.add("a", 1), r"add\(\) needs resolve='set'; map 'a None' has 'last-writer-wins'"),
@@ -300,7 +300,7 @@ def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
 
     def check() -> None:
         assert dict(online) == {"parent": "here"}
-        with pytest.raises(ForkedError, match="begin a new one"):
+        with pytest.raises(ForkedError, match="start a new one"):
             next(watch)
 
     in_child(check)

@@ -63,7 +63,7 @@ def test_what_cannot_be_read(cluster: coordlib.Cluster) -> None:
     assert rates.history("eur")[-1].time is None
     with pytest.raises(coordlib.UsageError, match="is in the future"):
         len(rates.at(revisions[-1] + 100))
-    with pytest.raises(coordlib.UsageError, match="a revision is a number from 0"):
+    with pytest.raises(coordlib.UsageError, match="a revision must be a non-negative integer"):
         rates.at(-1)
     with pytest.raises(coordlib.UsageError, match="changes="):
         rates.keep_history(changes=-1)

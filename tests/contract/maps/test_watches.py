@@ -170,7 +170,7 @@ def test_a_callback_gets_the_present_state_after_lost_changes(
         m.keep_history()
         m["c"] = 3
         assert calls.get(timeout=30) == ("c", 3)
-    assert "has missed changes" in caplog.text
+    assert "changes were missed" in caplog.text
 
 
 @pytest.mark.threads_only("in a task, sys.exit() ends the event loop")
@@ -277,7 +277,7 @@ def test_without_a_quorum_iterators_raise_and_callbacks_wait(caplog: pytest.LogC
         for name in ("n1", "n2"):
             sim.crash(name)
         sim.run_until(
-            lambda: len(failed) == 3 and "it goes on when a member answers" in caplog.text, seconds=10
+            lambda: len(failed) == 3 and "waiting until a member is reachable" in caplog.text, seconds=10
         )
         sim.restart("n1")
         sim.run(3)
@@ -347,11 +347,11 @@ def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
         m.watch(since=-1)
     with pytest.raises(coordlib.errors.FlavourError, match="AsyncMap"):
         coordlib.local().map("m").watch(on_change=on_change)
-    with pytest.raises(coordlib.UsageError, match="on_change is a function"):
+    with pytest.raises(coordlib.UsageError, match="on_change must be a function"):
         m.watch(on_change="print")  # type: ignore[arg-type]
     with pytest.raises(coordlib.UsageError, match="on_reload needs on_change"):
         m.watch(on_reload=print)
-    with pytest.raises(coordlib.UsageError, match="predicate is a function"):
+    with pytest.raises(coordlib.UsageError, match="predicate must be a function"):
         m.wait_for("a", 3)  # type: ignore[arg-type]
     with cluster.transaction():
         for method in (m.watch, m.revision, lambda: m.wait_for("a")):

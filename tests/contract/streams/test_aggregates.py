@@ -389,7 +389,7 @@ def test_a_state_that_cannot_be_stored_is_loaded_from_events(
     for _ in range(12):
         accounts.update("alice", lambda a: a.deposited(1, note="x" * 110_000))
     assert len(accounts.get("alice").notes) == 12
-    assert "gets no snapshot" in caplog.text
+    assert "no snapshot of" in caplog.text
 
 
 @dataclass

@@ -174,15 +174,15 @@ def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
 
 MISTAKES: list[tuple[Callable[[Any], object], str]] = [
     (lambda s: s.append([]), "no event"),
-    (lambda s: s.append({"sku": "a"}), "an event is an object of a class"),
-    (lambda s: s.append("Placed"), "an event is an object of a class"),
+    (lambda s: s.append({"sku": "a"}), "an event must be an instance of a class"),
+    (lambda s: s.append("Placed"), "an event must be an instance of a class"),
     (lambda s: s.append(("Placed", {"sku": object()})), "cannot be stored"),
-    (lambda s: s.append(Placed("a"), expected=-3), "expected is a version"),
+    (lambda s: s.append(Placed("a"), expected=-3), "expected must be a version"),
     (lambda s: s.append(Placed("a"), metadata={"schema": 2}), "choose another key"),
-    (lambda s: s.append(Placed("a"), id="1"), "id is a UUID"),
-    (lambda s: s.read(after=-1), "after is a number"),
-    (lambda s: s.read(limit="x"), "limit is a number"),
-    (lambda s: s.read(types="Placed"), "types is a list"),
+    (lambda s: s.append(Placed("a"), id="1"), "id must be a UUID"),
+    (lambda s: s.read(after=-1), "after must be a non-negative integer"),
+    (lambda s: s.read(limit="x"), "limit must be a non-negative integer"),
+    (lambda s: s.read(types="Placed"), "types must be a list"),
 ]
 
 
@@ -310,7 +310,7 @@ def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
         assert subscription.position == 1
         cluster.stream("order-1").append(Placed("new"))
         assert next(subscription).data == {"sku": "new", "count": 1}
-    with pytest.raises(UsageError, match="after is a position"):
+    with pytest.raises(UsageError, match="after must be the position"):
         cluster.subscribe(after=-1)
 
 

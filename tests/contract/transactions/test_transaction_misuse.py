@@ -196,7 +196,7 @@ def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster
         stock["seen"] = "a" in stock
         if len(stock) == 2:
             raise ValueError("once is enough")
-        with pytest.raises(UsageError, match="one log entry"):
+        with pytest.raises(UsageError, match="cannot be used in a transaction"):
             cluster.compare(coordlib.Equals(tx.map("stock"), "a", 1))
 
     def buy_in_a_new_thread() -> None:
