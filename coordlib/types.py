@@ -22,7 +22,8 @@ from coordlib.api.locks.locked import AsyncTryLock, TryLock
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
-from coordlib.api.maps.map import AsyncMap, AsyncPastMap, KeyRange, Map, PastMap, Version, VersionedValue
+from coordlib.api.maps.map import AsyncMap, AsyncPastMap, Map, PastMap, Version, VersionedValue
+from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.sequential import AsyncSequentialMap, SequentialMap
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch
 from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch, Barrier, Latch

@@ -29,7 +29,8 @@ from coordlib.api.core.codec import (
 from coordlib.api.core.scope import current_buffer
 from coordlib.api.core.values import HasValues, K, V
 from coordlib.api.core.versions import merge_all
-from coordlib.api.maps.map import KeyRange, encode_range, updated_items
+from coordlib.api.maps.map import updated_items
+from coordlib.api.maps.ranges import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError

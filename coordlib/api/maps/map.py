@@ -22,7 +22,7 @@ from collections.abc import (
 from datetime import UTC, datetime
 from functools import partial
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack, cast
 
 from coordlib.api.core.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
 from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
@@ -40,6 +40,7 @@ from coordlib.api.maps.backends import (
     TransactionMap,
     encode_ttl,
 )
+from coordlib.api.maps.ranges import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, only, revision_gen, wait_for_gen
 from coordlib.config import milliseconds
 from coordlib.errors import FlavourError, KeyMissing, RevisionCompacted, UsageError
@@ -52,12 +53,10 @@ __all__ = [
     "ABSENT",
     "AsyncMap",
     "AsyncPastMap",
-    "KeyRange",
     "Map",
     "PastMap",
     "Version",
     "VersionedValue",
-    "encode_range",
     "is_sequential",
     "updated_items",
 ]
@@ -93,39 +92,6 @@ def is_sequential(consistency: str, resolve: str | None = None) -> bool:
     if resolve is not None:
         raise UsageError(f"resolve= needs consistency='eventual': a {consistency} map has no conflicts")
     return consistency == "sequential"
-
-
-class KeyRange(TypedDict, Generic[K], total=False):
-    """
-    The keyword arguments that select a range of items from a map.
-
-    The items are all read at the same revision and are returned in key order::
-
-        users.items(prefix="user/")
-        jobs.keys(start=last + 1, limit=100)  # the next page
-
-    Keys are str, bytes or int. A range contains keys of a single type, sorted as Python sorts them. If no range is
-    given, int keys come first, followed by bytes and then str.
-
-    Attributes:
-        prefix: Select the keys that start with this str or bytes.
-        start: The lower bound of the keys (inclusive).
-        stop: The upper bound of the keys (exclusive).
-        limit: The maximum number of items to return. Items beyond the limit are not read.
-    """
-
-    prefix: str | bytes | None
-    start: K | None
-    stop: K | None
-    limit: int | None
-
-
-def encode_range(
-    prefix: Any = None, start: Any = None, stop: Any = None, limit: int | None = None
-) -> tuple[Span, int | None]:
-    if limit is not None and (type(limit) is not int or limit < 0):
-        raise UsageError(f"limit must be a non-negative integer; got {limit!r}")
-    return key_range(prefix, start, stop), limit
 
 
 def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[Any, Any]]:
