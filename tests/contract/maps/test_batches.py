@@ -97,7 +97,7 @@ def test_a_lost_guard_refuses_the_whole_batch(cluster: coordlib.Cluster) -> None
 def test_invalid_batches_are_refused_before_they_are_sent(cluster: coordlib.Cluster) -> None:
     """Maps of other clusters, wrong types, values that cannot be stored, too many writes."""
     stock = cluster.map("stock")
-    with coordlib.local() as other, pytest.raises(UsageError, match="handle"):
+    with coordlib.local() as other, pytest.raises(UsageError, match="its own cluster object"):
         cluster.compare(Equals(other.map("stock"), "a", 1))
     with pytest.raises(UsageError, match="condition"):
         cluster.compare(Put(stock, "a", 1))  # type: ignore[arg-type]

@@ -96,8 +96,12 @@ def test_each_strategy_has_its_values(cluster: coordlib.Cluster) -> None:
 WRONG_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
     ("counter", lambda m: m.put("a", 1), r"use add\(key, amount\)"),
     ("counter", lambda m: m.add("a", 1.5), "a counter only accepts integers; got 1.5"),
-    ("set", lambda m: m.put("a", "text"), "must be a list, because the map keeps several values per key; got 'text'"),
-    ("max", lambda m: m.put("a", [1]), r"max compares int, float and str; got \[1\]"),
+    (
+        "set",
+        lambda m: m.put("a", "text"),
+        "must be a list, because the map keeps several values per key; got 'text'",
+    ),
+    ("max", lambda m: m.put("a", [1]), r"max only compares int, float and str; got \[1\]"),
     ("max", lambda m: m.put("a", 1, ttl=5), "ttl= needs resolve='last-writer-wins'"),
     (None, lambda m: m.add("a", 1), r"add\(\) needs resolve='set'; map 'a None' has 'last-writer-wins'"),
     ("keep-all", lambda m: m.discard("a", 1), r"discard\(\) needs resolve='set'"),
