@@ -390,14 +390,14 @@ class GroupWorker:
                     continue
                 attempts = self._attempts[partition].get(event.position, 0)
                 is_alone = attempts > 0 or reaches(self._suspects[partition], event.position)
-                may_go_on = not self.is_stopped and self._is_present and self._clock() < end_ms
-                if may_go_on and (is_alone or not is_noted):
+                can_continue = not self.is_stopped and self._is_present and self._clock() < end_ms
+                if can_continue and (is_alone or not is_noted):
                     if is_alone:
                         self._attempts[partition][event.position] = attempts + 1
                     tried = 0 if is_alone else events[-1].position
-                    may_go_on = yield from self._claim_gen(dict.fromkeys(mine, self._name), tried)
+                    can_continue = yield from self._claim_gen(dict.fromkeys(mine, self._name), tried)
                     is_noted = not is_alone
-                if not may_go_on:
+                if not can_continue:
                     position, end_ms = just_before(event.position), 0
                     break
                 if (yield from self._handle_gen(partition, event, attempts + 1)):

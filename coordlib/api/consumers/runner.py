@@ -38,7 +38,7 @@ PAUSE_MS_MAX: Final = 30_000
 CHECK_SECONDS: Final = 0.1
 """The interval at which a waiting runner checks whether it should stop."""
 
-LOOKS: Final = 5
+CHECKS_UNTIL_BLOCKED: Final = 5
 """The number of consecutive checks that must find the same handler running before it counts as blocked."""
 
 
@@ -165,11 +165,11 @@ class Runner:
 
         def watch() -> None:
             stalls.sources[worker] = self._kind, self.name, lambda: self.error
-            seen, looks = None, 0
-            while not has_ended.wait(self._blocked_seconds / LOOKS):
+            seen, checks = None, 0
+            while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_BLOCKED):
                 current = worker.current
-                seen, looks = current, looks + 1 if current is seen else 0
-                if current is not None and looks == LOOKS:
+                seen, checks = current, checks + 1 if current is seen else 0
+                if current is not None and checks == CHECKS_UNTIL_BLOCKED:
                     error = TimeoutError(
                         f"the function for {current} has not returned for {self._blocked_seconds:g} s, and later "
                         "events wait. Give its requests a timeout"

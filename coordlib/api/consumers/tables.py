@@ -131,13 +131,13 @@ class DatabaseView:
         commit()
 
     @contextmanager
-    def _lent(self) -> Iterator[None]:
+    def _forbid_commit(self) -> Iterator[None]:
         """
         Prevent the statements in this block from committing. MariaDB needs no help, because it refuses to commit in a
         branch.
         """
         if self._resource is None:
-            with self._lent_sqlite():
+            with self._forbid_commit_sqlite():
                 yield
         elif "psycopg" in self._drivers:
             # A commit evaluates the query of a cursor declared WITH HOLD, and this query is written to fail.
@@ -153,7 +153,7 @@ class DatabaseView:
             yield
 
     @contextmanager
-    def _lent_sqlite(self) -> Iterator[None]:
+    def _forbid_commit_sqlite(self) -> Iterator[None]:
         refused = []
 
         def authorize(action: int, *_: object) -> int:
@@ -242,7 +242,7 @@ class DatabaseView:
                     if not old and index not in self._rows():
                         self._insert(f"{self._name}@{index}")
                     self._move(f"{self._name}@{index}", Mark(old), Mark(new))
-            with self._lent():
+            with self._forbid_commit():
                 change(self._connection.cursor())
 
     def _move(self, row: str, before: Mark, after: Mark) -> None:

@@ -162,7 +162,7 @@ def _convert(kind: Any, value: Any, *, is_stored: bool) -> Any:
         return _convert_dict(arguments, _expect(abc.Mapping, value), is_stored)
     if origin in _SETS or origin in _SEQUENCES:
         return _convert_items(origin, arguments, value, is_stored)
-    return _restore(origin, arguments, value) if is_stored else _take_apart(origin, arguments, value)
+    return _restore(origin, arguments, value) if is_stored else _to_stored(origin, arguments, value)
 
 
 def _expect(kind: type, value: Any) -> Any:
@@ -305,7 +305,7 @@ def _check_equal(value: Any, back: Any) -> None:
 # --- classes ----------------------------------------------------------------------------------------------
 
 
-def _take_apart(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
+def _to_stored(kind: Any, arguments: tuple[Any, ...], value: Any) -> Any:
     """Convert an instance of the class `kind` to its stored form, which is normally a dict of its fields."""
     if is_typeddict(kind):
         kinds = _fields(kind, arguments)

@@ -361,11 +361,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
 # --- watches ----------------------------------------------------------------------------------------------
 
-LOOK_MS: Final = 1000
+CLOSE_CHECK_MS: Final = 1000
 """The interval at which a watch checks whether its cluster has been closed."""
 
 
-class _Following(_WatchBase[K, V]):
+class _ReplicaWatchBase(_WatchBase[K, V]):
     """The base class for watches of eventual maps, which follow this process's replica instead of querying the cluster."""
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None) -> None:
@@ -415,13 +415,13 @@ class _Following(_WatchBase[K, V]):
     def _found(self) -> deque[Any]:
         return self._watcher.taken
 
-    def _note_told(self, change: Change[K, V]) -> None:
+    def _track_reported_key(self, change: Change[K, V]) -> None:
         """Do nothing, because watches of eventual maps never reload and need not track the keys that they have reported."""
 
     def _wait_gen(self) -> OpGen[None]:
         node, replica, watcher = self._node, self._replica, self._watcher
 
-        def look(request: Request) -> None:
+        def poll(request: Request) -> None:
             def wake() -> None:
                 request.reply = b""
                 wake_all([request])
@@ -437,7 +437,7 @@ class _Following(_WatchBase[K, V]):
                     "start a new one"
                 )
             with suppress(NoQuorum):  # nothing has changed yet
-                yield Join(look, node.clock() + LOOK_MS)
+                yield Join(poll, node.clock() + CLOSE_CHECK_MS)
             replica.take(watcher, lambda: None)
 
     def _show(self, found: Any) -> Change[K, V]:
@@ -450,11 +450,11 @@ class _Following(_WatchBase[K, V]):
         return Change(Revision(0), time, key, *self._values(key, *states))
 
 
-class _EventualWatch(_Following[K, V], Watch[K, V]):
+class _EventualWatch(_ReplicaWatchBase[K, V], Watch[K, V]):
     pass
 
 
-class _AsyncEventualWatch(_Following[K, V], AsyncWatch[K, V]):
+class _AsyncEventualWatch(_ReplicaWatchBase[K, V], AsyncWatch[K, V]):
     pass
 
 

@@ -180,7 +180,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _feed: MapFeed
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
-    _told: set[K]  # keys reported to the callback, so that a reload can report their removal
+    _reported_keys: set[K]  # keys reported to the callback, so that a reload can report their removal
     _gap = 0  # the revision before the last reload
     _unfinished: Change[K, V] | None = None  # its callback has not returned yet, so a forked child repeats it
 
@@ -270,7 +270,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 raise FlavourError(
                     f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function"
                 )
-        self._on_change, self._on_reload, self._told = on_change, on_reload, set()
+        self._on_change, self._on_reload, self._reported_keys = on_change, on_reload, set()
 
     def _call_back_gen(self) -> OpGen[None]:
         """Call `on_change` for each change until the watch or the node is closed."""
@@ -300,12 +300,12 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 return
             else:
                 if change is not None:
-                    self._note_told(change)
+                    self._track_reported_key(change)
                     yield from self._call_gen(partial(self._on_change, change))
                 self._unfinished = None
 
-    def _note_told(self, change: Change[K, V]) -> None:
-        (self._told.discard if change.value is ABSENT else self._told.add)(change.key)
+    def _track_reported_key(self, change: Change[K, V]) -> None:
+        (self._reported_keys.discard if change.value is ABSENT else self._reported_keys.add)(change.key)
 
     def _reload_gen(self) -> OpGen[None]:
         """
@@ -317,7 +317,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
         changed, flat = yield from scan_gen(ask, feed.name, feed.span, None, keys_only=False)
         records: dict[bytes, bytes | None] = dict.fromkeys(
-            [start] if (start, stop) == only(start) else sorted(map(encode_key, self._told))
+            [start] if (start, stop) == only(start) else sorted(map(encode_key, self._reported_keys))
         )
         records.update(zip(flat[::2], [bytes(VALUE_AT) + value for value in flat[1::2]], strict=True))
         if self._on_reload is not None and not self._is_closed:

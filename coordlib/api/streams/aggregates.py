@@ -178,7 +178,7 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     return aggregate
 
 
-def _fits_well(events: list[NewEvent]) -> bool:
+def _fits_in_one_append(events: list[NewEvent]) -> bool:
     """Return True if `events` fit in a single append, with room to spare for their metadata."""
     limits = Limits()
     size_bytes = sum(len(event.data) for event in events)
@@ -303,7 +303,7 @@ class _AggregatesBase(Generic[A]):
         aggregate._refusal = _LOADED
         if aggregate._caused:
             events = [*aggregate._snapshot, *aggregate._caused]
-            if not _fits_well(events):
+            if not _fits_in_one_append(events):
                 events = aggregate._caused  # leave the snapshot to a later, smaller append
             aggregate.version, aggregate.position = yield from streams_of(
                 self._shard(aggregate.id)
