@@ -218,7 +218,7 @@ def _cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
     survey = max(surveys, key=lambda survey: len(survey.statuses))
     if not survey.statuses:
         # `_peers` has named the endpoints at which nobody listens.
-        refusals = [text for text in survey.problems() if not text.startswith("nobody answers")]
+        refusals = [text for text in survey.problems() if not text.startswith("nothing answers")]
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
     problems, texts = problems_of(surveys), by_shard([each.incidents() for each in surveys])
     if node and survey.leader and node not in survey.endpoints:

@@ -102,7 +102,7 @@ def test_doctor_examines_a_client(cli: CommandLine, solo: Members) -> None:
     cli.use(solo)
     assert "solo leads" in cli("doctor")
     cli.set(endpoints=free_endpoint())
-    assert "FAIL cluster: nobody answers" in cli("doctor", 1)
+    assert "FAIL cluster: nothing answers" in cli("doctor", 1)
 
 
 def test_doctor_notices_a_lost_directory(cli: CommandLine, three: Members) -> None:

@@ -105,7 +105,7 @@ def test_a_wrong_secret_of_a_member_is_explained(environment: Members, cli: Comm
 def test_without_an_answering_member_status_fails_within_the_timeout(cli: CommandLine) -> None:
     endpoint = free_endpoint()
     cli.set(secret=OTHER_SECRET)
-    assert f"nobody answers at {endpoint}" in cli.refusal(
+    assert f"nothing answers at {endpoint}" in cli.refusal(
         f"status --endpoints {endpoint} --cluster shop --timeout 0.3"
     )
 

@@ -1,6 +1,7 @@
 """
-The client behind every handle.
+The client that runs behind every cluster object.
 
-Begin with `kernel`: one whole client without I/O. Its `session` sends requests and keep-alives, `local_queries` asks one member
-for changes, and `copies` keeps sequential maps. `driver` is its thread. Beside that runs the `supervisor` of the host's member.
+Start reading at `kernel`, which is a complete client without I/O. Within the kernel, `session` sends requests and
+keep-alives, `local_queries` polls one member for changes, and `copies` maintains the local copies of sequential maps.
+`driver` is the thread that runs the kernel, and `supervisor` is a second thread that keeps this host's member running.
 """

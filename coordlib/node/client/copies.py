@@ -1,19 +1,19 @@
 """
-A client's copy of the sequential maps, which its application reads locally. Sans-I/O.
+A client's copy of the sequential maps, which the application reads locally. This module performs no I/O.
 
-The copy is a `Maps`, as in the members. Each map is loaded page by page, and published when it is complete. Then one long poll
-follows the log for all maps together, from the last revision that it has seen. Whole log entries are applied at once, so
-nobody reads half of a transaction.
+The copy is a `Maps` object, the same class that the members use. Each map is loaded page by page and published once it
+is complete. After that, a single long poll follows the log for all maps together, starting from the last revision
+received. Log entries are applied whole, so a reader never sees half of a transaction.
 
-A map that was just loaded is at another revision than the others. The group of maps that is furthest behind asks for its
-changes up to the revision of the next group, and joins it.
+A freshly loaded map is at a different revision from the others. To bring them together, the group of maps that is
+furthest behind requests its changes up to the revision of the next group, and then merges with that group.
 
-Other threads read the copy without a lock: see `Maps.peek`. Invariant: whoever looks something up, and *then* finds
-`Context.is_readable` true, has not read a part of a change. The interpreter runs one thread at a time. So the change that made
-the value had ended when the reader looked at the mark, and every later lookup finds all of it.
+Other threads read the copy without a lock (see `Maps.peek`). Invariant: a thread that looks up a value and *then* finds
+`Context.is_readable` true has not read a partial change. Because the interpreter runs one thread at a time, the change
+that produced the value was complete when the reader checked the flag, and every later lookup sees all of it.
 
-If the members no longer know all changes of a map, it is loaded anew. Until that has ended, the copy shows the old state of all
-maps. Such a reload is logged, and so is a time in which no member answers.
+If the members no longer have all changes to a map, the map is reloaded. Until the reload finishes, the copy shows the
+old state of all maps. A warning is logged for a reload, and also when no member answers.
 """
 
 from __future__ import annotations
@@ -39,22 +39,23 @@ __all__ = ["CopiedMaps", "Copies"]
 
 PAGE_BYTES: Final = 1024 * 1024
 AGAIN_MS: Final = 100
-"""After an error, for example of an overloaded member, the next attempt comes after this time."""
+"""The delay before the next attempt after an error, for example from an overloaded member."""
 
 WARNING_MS: Final = 60_000
-"""Each kind of warning is logged at most once in this time."""
+"""The minimum interval between two warnings of the same kind."""
 
 
 class CopiedMaps(Maps):
     """
-    The copy, as the threads of the application share it with the node thread.
+    The local copy of the sequential maps, shared between the application's threads and the node thread.
 
-    A writer first raises `written`, and then looks at `wanted`. The node thread first adds to `wanted`, and then loads the map
-    at `written` or later. So either the writer waits for the copy, or the copy begins with the write.
+    A writer first increases `written` and then checks `wanted`. The node thread first adds to `wanted` and then loads
+    the map at revision `written` or later. This order guarantees that either the writer waits for the copy, or the copy
+    contains the write from the start.
 
     Attributes:
-        wanted: The maps that the application has asked for.
-        written: The highest revision of a write of the application to any map.
+        wanted: The names of the maps that the application has asked for.
+        written: The highest revision of any map write made by the application.
     """
 
     def __init__(self) -> None:
@@ -67,11 +68,13 @@ class CopiedMaps(Maps):
 
 class Copies:
     """
-    See the module's docstring. Owned by the node thread; only `maps` is read by others.
+    Loads the sequential maps that the application reads, and keeps the local copies up to date.
+
+    The node thread owns this object. Other threads may only read `maps`.
 
     Attributes:
         maps: The copy. Its `context.index` is the revision that it shows.
-        timer: For `tick`.
+        timer: Fires when `tick` should be called.
     """
 
     def __init__(self, out: Effects, local: LocalClient, pending_max: int) -> None:
@@ -82,27 +85,26 @@ class Copies:
         self._local = local
         self._pending_max = pending_max
         self._now = 0
-        self._waiting: list[tuple[bytes, Request]] = []  # queries of the application, with their maps
+        self._waiting: list[tuple[bytes, Request]] = []  # the application's queries, each with its map
         self._shown: set[bytes] = set()
-        self._missing: list[bytes] = []  # maps whose loading has yet to begin
-        self._reloading: set[bytes] = set()  # maps that have left their group; the others wait for them
-        self._loaded: list[
-            tuple[int, bytes]
-        ] = []  # revision and name of the maps that have yet to get a group
+        self._missing: list[bytes] = []  # maps that have not started loading yet
+        self._reloading: set[bytes] = set()  # maps that have left their group; the other maps wait for them
+        self._loaded: list[tuple[int, bytes]] = []  # (revision, name) of the maps that have no group yet
         self._groups: dict[
             int, list[bytes]
         ] = {}  # revision -> the maps whose changes are known up to it, sorted
-        self._tables: dict[bytes, tuple[BytesTable, int]] = {}  # with their last changes; not shown yet
-        self._changes: list[Any] = []  # known and not shown yet
+        # Loaded but unpublished maps, each with the revision of its last change.
+        self._tables: dict[bytes, tuple[BytesTable, int]] = {}
+        self._changes: list[Any] = []  # received but not published yet
         self._warned_ms: dict[str, int] = {}
         self._is_following = False
-        self.reloads = 0  # because changes were missed
-        self._idle: Request | None = None  # the query of the chain that waits for news
+        self.reloads = 0  # the number of reloads caused by missed changes
+        self._idle: Request | None = None  # the long poll that is waiting for changes
 
     # -- queries of the application ------------------------------------------------------------------------
 
     def read(self, request: Request, now: int) -> None:
-        """Take a COPY_QUERY. It is answered when its map is shown at `request.sequence` or later."""
+        """Accept a COPY_QUERY request, and answer it once its map has reached revision `request.sequence`."""
         self._now = now
         try:
             if len(self._waiting) >= self._pending_max:
@@ -112,7 +114,7 @@ class Copies:
             name = commands.decode_query(request.body, self._machine.limits)[1][0]
             maps_max = self._machine.limits.maps_max
             if name not in self.maps.wanted and len(self.maps.wanted) >= maps_max:
-                raise exceeded("maps_max", maps_max, maps_max + 1)  # one query follows all of them
+                raise exceeded("maps_max", maps_max, maps_max + 1)  # a single query follows all maps
         except CoordError as error:
             request.error = error
             self._out.completed.append(request)
@@ -124,19 +126,20 @@ class Copies:
         self.timer.no_later_than(request.deadline_ms)
         self._go_on()
         if request.sequence > self.maps.context.index and self._idle is not None:
-            # The log may have reached this revision without a change of our maps. Ask for that, and do not wait for news.
+            # The log may have reached this revision without changing our maps, so interrupt the long poll and ask for
+            # the revision explicitly.
             self._local.submit(Interruption(self._idle), now)
 
     def settle(self, now: int) -> None:
-        """Answer the queries that need not wait any more."""
-        self._now = self.maps.context.now_ms = now  # the cursors of scans age by the clock of this node
+        """Answer the waiting queries whose maps are ready, and fail those whose deadline has passed."""
+        self._now = self.maps.context.now_ms = now  # scan cursors expire by this node's clock
         waiting, self._waiting = self._waiting, []
         for name, request in waiting:
             if name in self._shown and request.sequence <= self.maps.context.index:
                 reply = self._machine.query(request.body)
                 request.reply, request.error = reply, commands.error_reply(reply)
             elif now >= request.deadline_ms:
-                text = "no member has sent the map in time; nothing was changed. Look at `coordlib status`"
+                text = "no member has sent the map in time; nothing was changed. Check `coordlib status`"
                 request.error = NoQuorum(text)
             else:
                 self._waiting.append((name, request))
@@ -144,12 +147,12 @@ class Copies:
             self._out.completed.append(request)
 
     def status(self) -> dict[str, int]:
-        """For statistics: the number of maps, their size, and how often some were loaded anew."""
+        """Return the number of copied maps, their total size, and the number of reloads."""
         size_bytes = sum(table.size_bytes for table in self.maps.maps.values())
         return {"maps": len(self._shown), "size_bytes": size_bytes, "reloads": self.reloads}
 
     def fail_all(self, error: CoordError) -> None:
-        """The node stops. Threads that read the maps themselves notice it, too."""
+        """Fail all waiting queries with `error` when the node stops, and mark the copy as unreadable for other threads."""
         self.maps.context.is_readable = False
         for _, request in self._waiting:
             request.error = error
@@ -170,7 +173,7 @@ class Copies:
         self._go_on()
 
     def _go_on(self) -> None:
-        """Load the maps that are missing, and follow the log with the others."""
+        """Start loading any missing maps, and start following the log for the loaded maps."""
         missing, self._missing = self._missing, []
         for name in missing:
             start(self, self._load_gen(name))
@@ -204,7 +207,7 @@ class Copies:
                 self._try_again(error)
                 return
             _, index, revision, is_more, flat = commands.decode_reply(reply)
-            since = since or index  # at the first page, the map was as all pages show it
+            since = since or index  # every page shows the map as of the first page
             for key, record in zip(flat[::2], flat[1::2], strict=True):
                 table.put(key, record)
                 start = key + b"\0"
@@ -212,12 +215,12 @@ class Copies:
         self._loaded.append((since, name))
         self._reloading.discard(name)
         if self._idle is not None:
-            self._local.submit(Interruption(self._idle), self._now)  # to follow this map as well
+            self._local.submit(Interruption(self._idle), self._now)  # so that the poll includes this map
         self._go_on()
 
     def _follow_gen(self) -> OpGen[None]:
-        """Ask for the changes of the group that is furthest behind, again and again."""
-        partial: list[Any] = []  # the first changes of that group's next log entry
+        """Repeatedly request the changes for the group of maps that is furthest behind."""
+        partial: list[Any] = []  # the first changes of the group's next log entry
         while True:
             if self._loaded:
                 partial = []
@@ -226,7 +229,7 @@ class Copies:
                 self._loaded.clear()
                 self._show()
             since, *ahead = sorted(self._groups)
-            # The log may have reached the revision that a query waits for without a change of these maps.
+            # The log may have reached the revision that a query is waiting for without changing these maps.
             awaited = max([request.sequence for _, request in self._waiting], default=0)
             until = ahead[0] if ahead else awaited if awaited > since else None
             names = NAME_SEPARATOR.join(self._groups[since])
@@ -243,12 +246,12 @@ class Copies:
                 return
             finally:
                 self._idle = None
-            if reply:  # otherwise it was interrupted
+            if reply:  # an empty reply means that the poll was interrupted
                 up_to, rows = commands.decode_reply(reply)
                 whole, partial = split_page(partial + rows, up_to)
                 self._changes += whole
                 if up_to in self._groups and up_to > since:
-                    partial = []  # the next question is for more maps
+                    partial = []  # the next query covers more maps
                 self._join(up_to, self._groups.pop(since))
                 self._show()
 
@@ -256,9 +259,9 @@ class Copies:
         self._groups[revision] = sorted(self._groups.get(revision, []) + names)
 
     def _drop(self, revision: int, lost: set[bytes]) -> None:
-        """Take maps out of a group, because their next changes are no longer known. They are loaded anew."""
+        """Remove the `lost` maps from their groups and reload them, because their next changes are no longer available."""
         if not lost.isdisjoint(self._tables):
-            # Maps without history meet only if they are loaded at the same revision, so begin them together.
+            # Maps without history can only be merged if they are loaded at the same revision, so restart them together.
             lost = lost | {name for names in self._groups.values() for name in names if name in self._tables}
         groups = {at: [name for name in names if name not in lost] for at, names in self._groups.items()}
         self._groups = {at: names for at, names in groups.items() if names}
@@ -268,12 +271,12 @@ class Copies:
         self.reloads += 1
         self._warn(
             "copy.reloaded",
-            f"the sequential map {min(lost).decode()!r} is loaded anew, because its history lacks the changes after "
-            f"revision {revision}. If this happens often, see Map.keep_history",
+            f"the sequential map {min(lost).decode()!r} is being reloaded, because its history lacks the "
+            f"changes after revision {revision}. If this happens often, see Map.keep_history",
         )
 
     def _show(self) -> None:
-        """Show the group that is furthest behind, if all maps that are shown belong to it."""
+        """Publish the group of maps that is furthest behind, provided that it includes every map published so far."""
         maps, revision = self.maps, min(self._groups)
         names = self._groups[revision]
         if self._tables and not self._shown.issubset(names):
@@ -292,11 +295,11 @@ class Copies:
             maps.revisions[name] = at
         for name in {*loaded, *[change[0] for change in self._changes]}:
             if not len(maps.maps[name]):
-                del maps.maps[name], maps.revisions[name]  # a map exists while it has a key
-        # The copy has no history. So a scan that has lost its cursor begins again, and does not mix two revisions.
+                del maps.maps[name], maps.revisions[name]  # a map exists only while it has a key
+        # The copy has no history, so a scan that has lost its cursor starts again rather than mixing two revisions.
         maps.context.index = maps.forgotten = revision
         maps.context.is_readable = True
         self._shown.update(loaded)
         self._changes.clear()
         maps.close_cursors(self._now - CURSOR_IDLE_MS_MAX)
-        maps.context.reclaimer.free(32)  # what scans of the application have left
+        maps.context.reclaimer.free(32)  # garbage left by the application's scans

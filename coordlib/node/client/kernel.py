@@ -1,9 +1,10 @@
 """
-A client, sans-I/O: a session with the cluster, without a vote or a disk.
+The logic of a client, which has a session with the cluster but no vote and no disk. This module performs no I/O.
 
-Every handle of an application is one. It connects to all members, and sends its requests to the leader. If it cannot reach the
-leader, or the leader is silent, it sends them to another member, which passes them on. The member on its own host is only the
-nearest one: it gets the local queries and the eventual maps for as long as it answers.
+Every cluster object is a client. It connects to all members and sends its requests to the leader. If the leader is
+unreachable or does not respond, the client sends its requests to another member, which forwards them. The member on the
+client's own host is special only because it is the nearest: it serves the local queries and the eventual maps for as
+long as it answers.
 """
 
 from __future__ import annotations
@@ -47,33 +48,38 @@ from coordlib.wire.messages import (
 __all__ = ["ClientKernel"]
 
 LEADERLESS_CLOSE_MS: Final = 1000
-"""A client that closes waits so long for a leader. Without one its session ends by its TTL."""
+"""How long a closing client waits for a leader. If there is none, the session expires when its TTL runs out."""
 
 DETOUR_MS: Final = 10_000
-"""After a silent member, requests take another route for so long. Then they go to the leader again."""
+"""How long requests take another route after a member fails to respond, before they go to the leader again."""
 
 STATUS_CALLS_MAX: Final = 1000
-"""A question for a status is forgotten after so many newer ones."""
+"""The maximum number of outstanding status queries. Older queries are forgotten."""
 
 
 class ClientKernel:
     """
-    See the module's docstring. The driver gives it input, calls `tick`, and then `collect` until there are no effects.
+    The complete logic of a client, without I/O.
+
+    The driver feeds input to the kernel, calls `tick`, and then calls `collect` until there are no more effects.
 
     Args:
-        process: Identifies the process for the members of its host: see `SessionOwners`. "": it cannot be identified.
-        used_cluster: The cluster whose data the application may remember from an earlier client.
+        process: Identifies this process to the members on its host (see `SessionOwners`). Empty if the process cannot
+            be identified.
+        used_cluster: The id of the cluster whose data the application may remember from an earlier client.
         is_read_only: Whether this client has a read-only key.
 
     Attributes:
-        nearest: The member of this host; "": there is none.
-        leaders_named: Connected member -> the leader that it has last named.
-        log_lines: Of the nearest member's process. The driver removes them.
-        wanted_endpoints: Member -> endpoint, as the members say. The driver connects to all of them.
-        are_endpoints_current: The leader has said so. The driver gives up all other members.
-        cluster_uuid: Identifies the cluster, as the members say; b"" until then.
-        shard_count: Without a `group`, the first member that belongs to a cluster tells it; 0 until then. It never changes.
-        mismatches: Member -> why it is not used: it answers for another group or cluster.
+        nearest: The name of this host's member, or "" if there is none.
+        leaders_named: For each connected member, the leader that it last reported.
+        log_lines: Log lines from the nearest member's process. The driver removes them.
+        wanted_endpoints: The endpoint of each member, as reported by the members. The driver connects to all of them.
+        are_endpoints_current: True if `wanted_endpoints` came from the leader, in which case the driver disconnects
+            from all other members.
+        cluster_uuid: The id of the cluster as reported by the members, or b"" until it is known.
+        shard_count: The number of shards. If `group` is None, this is 0 until a member that belongs to a cluster
+            reports it. After that it never changes.
+        mismatches: For each member that answers for another group or cluster, the reason why it is not used.
     """
 
     def __init__(
@@ -105,11 +111,11 @@ class ClientKernel:
         self.log_lines: list[LogLine] = []
         self._wants_session = wants_session
         self._process = process
-        self._silence_timer = Timer()  # fires if the member that has the requests does not answer
+        self._silence_timer = Timer()  # Fires if the member that received the requests does not answer.
         self._detour_timer, self._close_timer = Timer(), Timer()
         self._up: dict[str, None] = {}  # connected members, oldest connection first
         self._leader = ""
-        self._leader_with_room = ""  # the leader, if it has said that it has few clients
+        self._leader_with_room = ""  # the leader, if it reports having few clients
         self._term = 0
         self.wanted_endpoints: dict[str, str] = {}
         self.are_endpoints_current = False
@@ -134,18 +140,18 @@ class ClientKernel:
                 self.local.timer: self.local.tick,
                 self.gossip.timer: self.gossip.on_timer,
                 self.copies.timer: self.copies.tick,
-                self._close_timer: lambda now: None,  # the driver then asks `has_left`
+                self._close_timer: lambda now: None,  # the driver then calls `has_left`
             }
         )
 
     @property
     def maps(self) -> CopiedMaps:
-        """What this process's application reads without asking."""
+        """The copy of the sequential maps that the application reads locally."""
         return self.copies.maps
 
     @property
     def has_usable_leader(self) -> bool:
-        """Whether a leader answers this client. An observer has no session, and needs only a member to ask."""
+        """True if a leader is answering this client. A client without a session only needs a connection to any member."""
         return self.session.view.state is SessionState.CONNECTED if self._wants_session else bool(self._up)
 
     def open_session(self, now: int) -> None:
@@ -166,12 +172,12 @@ class ClientKernel:
         self.out.send(name, ClientInfo(self.cluster_uuid, self.session.id, self._process, is_nearest))
 
     def _route(self, name: str, now: int) -> None:
-        """Send all unanswered requests to this member, and the next ones."""
+        """Send all unanswered and future requests to the member `name`."""
         self._silence_timer.set(NEVER)
         self.session.leader_changed(name, now)
 
     def _next_member(self) -> str:
-        """Each member in turn: another one may be on the leader's side of a partition."""
+        """Return the next connected member in round-robin order, since it may be on the leader's side of a partition."""
         self._up[self.session.leader] = self._up.pop(self.session.leader)
         return next(iter(self._up))
 
@@ -179,7 +185,8 @@ class ClientKernel:
         self._up[name] = None
         self.mismatches.pop(name, None)
         if self.cluster_uuid:
-            self._introduce(name)  # before all else: a member of another cluster must not act on it
+            # Send this first, so that a member of another cluster does not act on our messages.
+            self._introduce(name)
         if name == self._leader or not self.session.leader:
             self._route(name, now)
         self.calls.link_up(name)
@@ -197,9 +204,14 @@ class ClientKernel:
             self._route(next(iter(self._up), ""), self._now)
 
     def _refused(self, name: str, leader: str, now: int) -> None:
-        """A member has not taken requests. It names the leader, or knows none; or it cannot reach the leader itself."""
+        """
+        Choose another member after the member `name` has refused requests.
+
+        `leader` is the leader according to that member, or "" if it has none. A member also refuses requests when it
+        cannot reach the leader itself.
+        """
         if name != self.session.leader:
-            return  # an earlier choice
+            return  # we have already switched to another member
         if leader != name and leader in self._up:
             self._route(leader, now)
         else:
@@ -212,7 +224,7 @@ class ClientKernel:
             if not is_usual and not self._check_group(name, group, message, now):
                 continue
             if name in self.mismatches and not isinstance(message, LeaderInfo | StatusReply | LogLine):
-                continue  # it was asked before its LeaderInfo, which comes first
+                continue  # The request was sent before the member's LeaderInfo, which always arrives first.
             if isinstance(message, Replies):
                 if name == self.session.leader:
                     self._silence_timer.set(NEVER)
@@ -224,7 +236,7 @@ class ClientKernel:
                 is_known = self._cluster_of.get(name) == message.cluster_uuid
                 if not self._note_cluster(name, message.cluster_uuid):
                     return
-                # Not again at each election: a new leader has no time for a message of every client.
+                # Do not repeat this at each election, because a new leader has no time for a message from every client.
                 if not is_known or name == self.nearest:
                     self._introduce(name)
                 self.leaders_named[name] = message.leader
@@ -233,14 +245,15 @@ class ClientKernel:
                     self.wanted_endpoints, self.are_endpoints_current = dict(message.endpoints), True
                     self._leader_with_room = name if message.has_few_clients else ""
                 elif message.term > self._term or self._leader not in self._up:
-                    # Otherwise the leader tells its list. That of a follower may still have former members.
+                    # Otherwise, wait for the leader's list, because a follower's list may still include former members.
                     self.wanted_endpoints |= dict(message.endpoints)
                 is_news = (message.term, message.leader) != (self._term, self._leader)
                 if message.term >= self._term and message.leader and is_news:
                     self.counters["leader_changes"] += 1
                     text = f"{message.leader!r} leads term {message.term}"
                     self.out.say(logging.INFO, "leader.changed", text, term=message.term)
-                    # What was sent to the last leader may be lost. The sender can pass it on: it knows the new one.
+                    # Requests sent to the previous leader may be lost. The sender of this message can forward them to
+                    # the new leader.
                     self._term, self._leader = message.term, message.leader
                     self._route(message.leader if message.leader in self._up else name, now)
                 self._choose(now)
@@ -265,7 +278,11 @@ class ClientKernel:
                 self.out.say(logging.ERROR, "refused", text, peer=name)
 
     def _check_group(self, name: str, group: int, message: Any, now: int) -> bool:
-        """Learn the number of shards, or stop using a member of another group. Returns whether its message counts."""
+        """
+        Check the group of a message from the member `name`, and return True if the message should be processed.
+
+        This is how the client learns the number of shards. A member that belongs to another group is no longer used.
+        """
         index, count = place_of(group)
         if self.shard_count or index:
             ours = self.out.group if self.shard_count else group - index
@@ -274,7 +291,7 @@ class ClientKernel:
             return False
         if isinstance(message, LeaderInfo) and message.cluster_uuid:
             self.out.group, self.shard_count = group, count
-            if group:  # the members have dropped all messages so far: begin anew
+            if group:  # the members have dropped all messages so far, so start again
                 members = list(self._up)
                 for member in members:
                     self.peer_down(member)
@@ -284,13 +301,14 @@ class ClientKernel:
 
     def _note_cluster(self, name: str, cluster_uuid: bytes) -> bool:
         """
-        Note the cluster of a member, and stop using members from before a restore. Returns False for such a member.
+        Record which cluster the member `name` belongs to, and return False if the member must not be used.
 
-        The same goes for a node of an unrelated cluster, if this client has worked with the present one, or is connected to it.
-        Its tokens and revisions would mean nothing there. A wiped member whose settings name only itself forms such a cluster.
+        Members whose data predates a restore are not used. Neither is a member of an unrelated cluster, if this client
+        has worked with the current cluster or is connected to it, because the client's tokens and revisions would be
+        meaningless there. A wiped member whose settings list only itself forms such an unrelated cluster.
 
         Raises:
-            FatalError: This client has used the cluster before the restore.
+            FatalError: This client used the cluster before it was restored.
         """
         is_working = self._term and self._wants_session
         if (is_working or self._used_cluster) and replaces(cluster_uuid, self.cluster_uuid):
@@ -303,8 +321,8 @@ class ClientKernel:
         is_connected = any(self._cluster_of.get(other) == own for other in self._up if other != name)
         if is_other and (is_connected or (is_working and not replaces(own, cluster_uuid))):
             text = (
-                f"member {name!r} belongs to another cluster of the same name, and is not used: check its data_dir. If "
-                "the cluster has begun anew on purpose, restart this process"
+                f"member {name!r} belongs to another cluster of the same name, and is not used: check its "
+                "data_dir. If the cluster was recreated on purpose, restart this process"
             )
             self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
             self.mismatches[name] = text
@@ -334,7 +352,7 @@ class ClientKernel:
     def ask_status(
         self, name: str, answer: Callable[[str, dict[str, Any]], None], checks_events: bool = False
     ) -> None:
-        """Ask a connected member for its status: see `StatusQuery`. `answer` is called in the node thread."""
+        """Request the status of a connected member (see `StatusQuery`). `answer` is called with it in the node thread."""
         self._status_id += 1
         self._status_calls[self._status_id] = answer
         self._status_calls.pop(self._status_id - STATUS_CALLS_MAX, None)
@@ -390,7 +408,8 @@ class ClientKernel:
         if (is_answered and self.gossip.is_delivered) or is_leaderless or now >= self._close_deadline:
             if not self.gossip.is_delivered:
                 text = (
-                    "this node stops before a member has its latest writes to eventual maps: they may be lost"
+                    "this node is stopping before any member has received its latest writes to eventual "
+                    "maps, so they may be lost"
                 )
                 self.out.say(logging.ERROR, "eventual.not-delivered", text)
             self.session.closed()

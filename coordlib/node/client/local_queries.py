@@ -1,6 +1,7 @@
-"""The client's side of local queries: which member it asks, and what it does if that member is silent. Sans-I/O.
+"""
+The client's side of local queries: choosing a member to ask, and switching to another if it does not respond.
 
-See `node.member.local_queries`.
+This module performs no I/O. The member's side is in `node.member.local_queries`.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, Loc
 __all__ = ["POLL_MS_MIN", "LocalClient"]
 
 SILENCE_MS: Final = 3 * WAIT_MS
-"""A member that has not answered for so long is stalled, or has lost the query: ask another one."""
+"""How long to wait for an answer before assuming that the member is stalled or has lost the query, and asking another."""
 
 POLL_MS_MIN: Final = 2 * SILENCE_MS
-"""A long poll needs so much time to leave a silent member, and to get the answer of the next one."""
+"""The minimum timeout of a long poll, which leaves time to give up on one member and get an answer from the next."""
 
 
 class _Asked:
-    """A query of this process, and the requests that wait for its answer."""
+    """An outstanding local query, together with the requests that are waiting for its answer."""
 
     __slots__ = ("late_ms", "query", "requests")
 
@@ -39,20 +40,21 @@ class _Asked:
 
 class LocalClient:
     """
-    The local queries of this process's application.
+    Sends the application's local queries to a member, and matches the replies to the waiting requests.
 
-    It asks one member and stays with it: that of its own host, or else a leader that has few clients, or else a follower, and
-    not the same in each process. If that member cannot tell, is silent or gone, it asks all open queries of another one.
+    All queries go to the same member. The first choice is this host's member, then a leader that has few clients, and
+    then a follower, which is picked at random to spread the load. If the member cannot answer, does not respond or
+    disconnects, all open queries are sent to another member.
 
     Args:
-        out: Takes the requests that have ended.
-        choice: A random number.
+        out: Receives the completed requests.
+        choice: A random number that determines which follower is picked.
 
     Attributes:
-        member: That is asked now; None: none can be reached.
-        outgoing: Queries for this member. The sender removes them.
-        pending_count: Requests that wait.
-        timer: For `tick`.
+        member: The member that currently receives the queries, or None if no member is reachable.
+        outgoing: The queries to send to `member`. The sender removes them.
+        pending_count: The number of waiting requests.
+        timer: Fires when `tick` should be called.
     """
 
     def __init__(self, out: Effects, tuning: Tuning, choice: int = 0) -> None:
@@ -70,7 +72,7 @@ class LocalClient:
         self._by_question: dict[tuple[int, bytes], _Asked] = {}
 
     def submit(self, request: Request, now: int) -> None:
-        """Take a request. It ends at its deadline at the latest."""
+        """Accept a local query, which will complete no later than its deadline."""
         if isinstance(request, Interruption):
             request = request.query
             asked = self._by_question.get((request.sequence, request.body))
@@ -104,7 +106,7 @@ class LocalClient:
     def receive(self, member: str, reply: LocalReply, now: int) -> None:
         asked = self._asked.get(reply.number)
         if asked is None:
-            return  # another member has answered, or nobody waits any more
+            return  # another member has answered, or no request is waiting any more
         if reply.body:
             is_success = commands.is_success(reply.body)
             for request in list(asked.requests):
@@ -123,12 +125,12 @@ class LocalClient:
         if not asked.requests:
             del self._asked[asked.query.number], self._by_question[asked.query[1:]]
 
-    # -- the member that is asked
+    # -- choosing the member
 
     def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
-        """Note which members can be reached, who leads, and which one to ask if it answers."""
+        """Record the reachable members, the leader and the preferred member, and switch to another member if appropriate."""
         has_more = len(members) > len(self._members)
-        chose_blindly = not self._leader and not preferred  # before it knew who leads
+        chose_blindly = not self._leader and not preferred  # the leader was not known yet
         is_preferred_new = preferred in members and (
             preferred not in self._members or preferred != self._preferred
         )
@@ -143,7 +145,7 @@ class LocalClient:
             self._leave(now)
 
     def _leave(self, now: int) -> bool:
-        """Ask another member from now on. False: there is none."""
+        """Switch all queries to another member. Return False if there is no other member."""
         others = [name for name in self._members if name != self.member]
         others = [name for name in others if name != self._leader] or others
         if not others:
@@ -154,7 +156,7 @@ class LocalClient:
         return True
 
     def ask_again(self, now: int) -> None:
-        """The member has lost all queries, or is another one."""
+        """Resend all open queries, because the member has lost them or has been replaced by another member."""
         self.outgoing = [asked.query for asked in self._asked.values()]
         for asked in self._asked.values():
             asked.late_ms = now + SILENCE_MS
@@ -162,13 +164,13 @@ class LocalClient:
     # -- time
 
     def tick(self, now: int) -> None:
-        """End requests at their deadlines, and leave a member that is silent."""
+        """Fail the requests whose deadline has passed, and switch to another member if the current one is not responding."""
         is_silent = False
         self.timer.set(NEVER)
         for asked in list(self._asked.values()):
             for request in list(asked.requests):
                 if now >= request.deadline_ms:
-                    text = "no member could answer in time; nothing was changed. Look at `coordlib status`"
+                    text = "no member could answer in time; nothing was changed. Check `coordlib status`"
                     self._end(asked, request, None, NoQuorum(text))
                 else:
                     self.timer.no_later_than(request.deadline_ms)

@@ -1,9 +1,9 @@
 """
-Keeps the member of this host running while a handle needs it.
+Keeps this host's member running for as long as a cluster object needs it.
 
-Each started handle of a member has a `Supervisor`: a thread beside its client, so that a disk that hangs delays no timer of
-the session. `node.process` has the two kinds: `host_supervisor` for a member that the processes of a host share, and
-`memory_supervisor` for a member without files.
+Each started cluster object that is configured with a member has a `Supervisor`. The supervisor has its own thread, so
+that a hanging disk cannot delay the session's timers. The two implementations are in `node.process`: `host_supervisor`
+for a member shared by the processes of a host, and `memory_supervisor` for a member without files.
 """
 
 from __future__ import annotations
@@ -20,17 +20,21 @@ __all__ = ["Supervisor"]
 
 LOOK_SECONDS_MIN: Final = 0.002
 LOOK_SECONDS_MAX: Final = 0.25
-"""While the member is away, the pause between two looks is a twentieth of that time, within these bounds."""
+"""The longest pause between two checks. Within the bounds, the pause is a twentieth of the time the member has been down."""
 
 SETTLE_MS: Final = 10_000
-"""Once other members serve the client, a start waits so long for its own member. That may still fail, or be refused."""
+"""
+How long a start waits for this host's member once other members are serving the client.
+
+The member may still fail or be refused during this time.
+"""
 
 END_SECONDS: Final = 8.0
-"""How long a close waits until the member has stopped."""
+"""How long closing waits for the member to stop."""
 
 
 class SupervisingClient(Protocol):
-    """The `ClientDriver` of the same handle."""
+    """The parts of `ClientDriver` that a supervisor uses."""
 
     @property
     def label(self) -> str: ...
@@ -52,18 +56,23 @@ class SupervisingClient(Protocol):
 
 class Supervisor:
     """
-    See the module's docstring. It is used for one start of one handle.
+    Base class for the thread that starts this host's member and restarts it after a failure.
+
+    A supervisor serves a single start of a single cluster object.
 
     Args:
-        has_run: An earlier supervisor of this handle, or of its parent process, has seen the member in a cluster.
-        is_inherited: It goes on for a parent process, and the application has not started it anew.
+        has_run: True if an earlier supervisor of this cluster object, or of the parent process, has seen the member in
+            a cluster.
+        is_inherited: True if this supervisor continues the work of a parent process, and the application has not
+            started the cluster object again.
 
     Attributes:
-        name, endpoint: Of the member, for the client. With the log in etcd the name may be another one.
-        settled: Set when a start need not wait for the member any longer.
-        start_error: Why the member could not start, if this handle was the first that needed it.
-        problem: Why the member does not answer, for people.
-        final_problem: Why it is not started again; "": it is.
+        name, endpoint: The member's name and endpoint, for use by the client. With the log in etcd, the actual name may
+            differ.
+        settled: Set when a start no longer needs to wait for the member.
+        start_error: The reason why the member could not start, if this cluster object was the first to need it.
+        problem: A human-readable reason why the member does not answer.
+        final_problem: The reason why the member will not be restarted, or "" if it will be.
     """
 
     def __init__(self, settings: MemberSettings, *, has_run: bool, is_inherited: bool) -> None:
@@ -130,7 +139,7 @@ class Supervisor:
                 self._stopped.set()
 
     def _note_member(self, now: int) -> None:
-        """The right member runs, and the client is connected to it."""
+        """Record that the correct member is running and that the client is connected to it."""
         self.has_run |= bool(self._client.cluster_uuid)
         self.problem, self.final_problem = "does its disk answer?", ""
         if self._client.leader_of_member:
@@ -143,7 +152,7 @@ class Supervisor:
             self.settled.set()
 
     def _report(self, problem: str, *, is_final: bool) -> None:
-        """Log why the member has ended."""
+        """Log the reason why the member stopped or could not start."""
         outlook = "It is not started again" if is_final else "It is started again"
         if self.settled.is_set():
             text = f"has stopped: {problem.rstrip('.')}. {outlook}. Applications use the other members, if there are any"
@@ -153,9 +162,9 @@ class Supervisor:
         log.critical("%s: the member of this host %s", self._client.label, text, extra={"event": event})
 
     def _look(self, now: int) -> bool:
-        """Start the member if that is due. Returns False if the one that runs is certainly not the right one."""
+        """Start the member if a start is due. Return False if the running member is definitely the wrong one."""
         raise NotImplementedError
 
     def _leave(self) -> None:
-        """The handle has closed. If no other one needs the member, stop it and wait for that."""
+        """Stop the member and wait for it to exit, unless another cluster object still needs it."""
         raise NotImplementedError

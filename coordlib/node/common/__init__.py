@@ -1,6 +1,6 @@
 """
-What members and clients both have.
+Code shared by members and clients.
 
-Begin with `driver`: the node thread around a kernel. A kernel answers with `effects`, and talks through authenticated `links`.
-`calls` is the protocol for calls between applications, which bypass the log.
+Start reading at `driver`, the node thread that runs a kernel. A kernel responds to input with `effects`, and
+communicates over authenticated `links`. `calls` is the protocol for calls between applications, which bypass the log.
 """

@@ -1,10 +1,10 @@
 """
-The connections that other nodes open to a member: their handshakes, and who is admitted as what. Sans-I/O.
+Handshakes and admission for the connections that other nodes open to a member. This module performs no I/O.
 
-A new connection starts with `Acceptor._admit` as its handler. That method decides whether the peer is a member or a client,
-and installs the kernel's handler for that role, so later frames reach the kernel without further checks. Whatever could
-change the decision resets the handler, and the next frame is checked again. The exception is a client with a client key:
-its handler passes each batch through `permissions.screen` first.
+A new connection starts with `Acceptor._admit` as its handler. That method decides whether the peer is a member or a
+client, and installs the kernel's handler for that role, so later frames reach the kernel without further checks. Any
+event that could change the decision resets the handler, so that the next frame is checked again. The exception is a
+client with a client key, whose handler passes each batch through `permissions.screen` first.
 """
 
 from __future__ import annotations
@@ -27,17 +27,21 @@ from coordlib.wire.schema import decode_messages
 __all__ = ["Acceptor"]
 
 CONNECTIONS_MAX: Final = 32_768
-"""Above `Tuning.clients_max`. One more replaces an idle connection, whose peer then has to repeat the handshake."""
+"""
+The maximum number of accepted connections, which is higher than `Tuning.clients_max`.
+
+At the limit, a new connection replaces an idle one, whose peer then has to repeat the handshake.
+"""
 
 
 class Acceptor:
     """
-    See the module's docstring.
+    Completes the handshakes of incoming connections, and admits each peer as a member or a client.
 
     Args:
         name: The name of this member.
         on_restart: Called with the name of a member that connects from a new process.
-        wall_clock: Returns the date in ms since 1970.
+        wall_clock: Returns the current time in milliseconds since 1970.
 
     Attributes:
         connections: The connections that have completed a handshake, by route.
@@ -98,7 +102,7 @@ class Acceptor:
         connections = self.connections
         previous = connections.pop(route, None)
         if previous is not None and previous.channel.claims != channel.claims:
-            self.drop(route)  # another key must not inherit what the kernel knows about the route
+            self.drop(route)  # another key must not inherit the kernel's state for the route
         while len(connections) >= CONNECTIONS_MAX:
             oldest = next(iter(connections.values()))
             if oldest.was_used:  # it gets a second chance, at the end of the queue
@@ -109,7 +113,7 @@ class Acceptor:
         connections[route] = PeerConnection(route, channel, self._admit, route)
 
     def drop(self, route: bytes, unsent: Batch = ()) -> None:
-        """Forget a route. If it leads to a client, tell the kernel, along with the messages that could not be sent."""
+        """Forget a route. If it leads to a client, notify the kernel and pass it the messages that could not be sent."""
         self.connections.pop(route, None)
         self._responder.drop(route)
         if unsent or self._kernel.can_reach(route):
@@ -121,7 +125,7 @@ class Acceptor:
             self.drop(route)
 
     def wipe(self) -> None:
-        """Forget all keys."""
+        """Erase the keys of all accepted connections."""
         self.connections.clear()
         self._responder.wipe()
 
@@ -155,7 +159,7 @@ class Acceptor:
             connection.handler(route, messages, now)
 
     def _screen(self, claims: Claims, route: bytes, messages: Batch, now: int) -> None:
-        """Give the kernel the messages that a client key allows, and refuse the others."""
+        """Pass the messages that a client key allows to the kernel, and refuse the others."""
         allowed, denials = screen(claims, messages)
         for error, answer in denials:
             self._faults.report(claims.name, error.code, f"refused a client: {error.message}", now)
@@ -181,7 +185,7 @@ class Acceptor:
         kernel, channel = self._kernel, connection.channel
         name, incarnation = channel.peer.node, channel.peer.incarnation
         if name == self._name:
-            text = f"another member has this node's own name {name!r}: give every member its own"
+            text = f"another member has this node's own name {name!r}: give every member a unique name"
             self._faults.report("", "not-a-member", text, now)
             return
         if not kernel.admits(name, channel.peer.disk_id):
@@ -202,13 +206,13 @@ class Acceptor:
         kernel.peer_messages(name, messages, now)
 
     def recheck_members(self) -> None:
-        """Check the admission of every member again at its next frame."""
+        """Make every member's connection go through admission again when its next frame arrives."""
         for connection in self.connections.values():
             if connection.channel.peer.is_member:
                 self._reset(connection)
 
     def forget_member(self, name: str) -> None:
-        """Forget the processes that have had this name, because it now belongs to a new member."""
+        """Forget the earlier processes that used `name`, because the name now belongs to a new member."""
         self._incarnations.pop(name, None)
         self.recheck_members()
 

@@ -1,20 +1,21 @@
 """
-Calls from one application to another, over the connections between the nodes. Sans-I/O.
+Calls from one application to another over the connections between the nodes. This module performs no I/O.
 
-Each client has a `Calls`: it sends the calls of its application, and delivers calls to it. Each member has a `CallRouter`,
-which passes calls on. An application is addressed by its session. If it takes calls, its client says so to every connected
-member (Serving). From then on these members know a *route* to the session::
+Each client has a `Calls` object, which sends the application's calls and delivers incoming calls to it. Each member has
+a `CallRouter`, which forwards calls. An application is addressed by its session. If the application accepts calls, its
+client sends a `Serving` message to every connected member, which gives those members a *route* to the session::
 
-    caller ───▶ member ───▶ called                the member is connected to both
-    caller ───▶ member ───▶ member ───▶ called    no member reaches both
+    caller ───▶ member ───▶ callee                the member is connected to both
+    caller ───▶ member ───▶ member ───▶ callee    no member reaches both
 
-A client asks the leader first, then the other members. A member that knows no route asks the other members. These pass a call
-on to their own clients only, so it cannot go round in circles. A call is tried on another route only if it was certainly not
-delivered. A call that may have been delivered is never sent again: only the caller knows whether that would do harm.
+A client tries the leader first and then the other members. A member that has no route tries the other members. They
+forward the call only to their own clients, so it cannot loop. A call is retried on another route only if it was
+definitely not delivered. A call that may have been delivered is never resent, because only the caller can judge whether
+that is safe.
 
-Invariant: an application gets a call at most once, and only for its current session. Invariant: a call ends as
-"unreachable" only if no application got it or will get it. A lost connection is no proof of that: the call may still
-arrive.
+Invariant: an application receives a call at most once, and only for its current session. Invariant: a call fails as
+"unreachable" only if no application has received it or ever will. A lost connection does not prove that, since the call
+may still arrive.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, 
 __all__ = ["CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
 
 BUDGET_MS_MAX: Final = 3_600_000
-"""No call waits for longer, whatever its deadline. So its entry here is removed at some time."""
+"""The longest time that a call waits, whatever its deadline, so that its table entry is eventually removed."""
 
 SERVING_EVERY_MS: Final = 5000
-"""How often Serving is sent again. One may be lost."""
+"""The interval at which `Serving` is resent, in case a message was lost."""
 
 _STALE_MAX: Final = 64
 
@@ -54,17 +55,17 @@ CallHandler: TypeAlias = Callable[[InboundCall], None]
 
 
 class CallNode(Protocol):
-    """The kernel, as calls and gossip need it."""
+    """The parts of a kernel that calls and gossip depend on."""
 
     def can_reach(self, source: Source) -> bool:
-        """Whether it is connected and belongs to this cluster."""
+        """Return True if `source` is connected and belongs to this cluster."""
 
     def reachable_members(self) -> Iterable[str]:
-        """In the order in which to try them."""
+        """Return the names of the reachable members, in the order in which they should be tried."""
 
 
 class _Pending:
-    """A call that this client has made."""
+    """An outgoing call that is waiting for its answer."""
 
     __slots__ = ("call", "deadline_ms", "routes_tried", "via")
 
@@ -76,29 +77,34 @@ class _Pending:
 
 
 class _Forward(NamedTuple):
-    """A call that was passed on."""
+    """A call that this member has forwarded and whose answer it has yet to relay."""
 
     asker: Source
-    asked_id: int  # the asker's id for it
+    asked_id: int  # the asker's id for the call
     via: Source
     call: RoutedCall
     deadline_ms: int
-    routes_left: list[Source]  # to try if this one does not deliver it
+    routes_left: list[Source]  # to try if `via` does not deliver the call
 
 
 def check_answer(status: int, body: bytes) -> None:
     """
+    Validate the status and size of the answer to a call.
+
     Raises:
-        UsageError: This cannot be an answer. Nothing was sent: the call still waits for one.
+        UsageError: The status is invalid or the body is too large. Nothing was sent, so the call is still waiting for
+            an answer.
     """
     if status not in tuple(CallStatus):
-        raise UsageError(f"an answer has one of the statuses {[s.name for s in CallStatus]}; got {status}")
+        raise UsageError(
+            f"the status of an answer must be one of {[s.name for s in CallStatus]}; got {status}"
+        )
     if len(body) > BODY_SIZE_BYTES_MAX:
         raise UsageError(f"the answer has {len(body)} bytes; at most {BODY_SIZE_BYTES_MAX} can be sent")
 
 
 class _Numbered:
-    """What both ends share: calls have numbers and deadlines. Only for the node thread."""
+    """Base class of `Calls` and `CallRouter` that numbers calls and tracks their deadlines. Used only by the node thread."""
 
     def __init__(
         self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
@@ -108,10 +114,11 @@ class _Numbered:
         self._random_bytes = random_bytes
         self._pending_max = pending_max  # for each table
         self.timer = Timer()  # for `tick`
-        self._last_id = 0  # 0: none given yet
-        self._tables: dict[str, Collection[int]] = {}  # of open calls, with their keys from `_number`
-        self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), also of ended calls
-        self._newest_from: dict[Source, int] = {}  # the highest call_id: smaller ones are repeated
+        self._last_id = 0  # 0 until the first number is assigned
+        self._tables: dict[str, Collection[int]] = {}  # open calls, keyed by `_number`
+        self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), including finished calls
+        # The highest call_id from each source. Lower ids are duplicates.
+        self._newest_from: dict[Source, int] = {}
         self.counters = dict.fromkeys(("calls_overloaded", "calls_repeated", "replies_unknown"), 0)
 
     @property
@@ -131,9 +138,10 @@ class _Numbered:
         return RoutedReply(call_id, CallStatus.ERROR, commands.encode_error(error))
 
     def _number(self, deadline_ms: int) -> int:
-        """A new number. At the deadline, `_take_overdue` returns it."""
+        """Allocate a call number, which `_take_overdue` will return once `deadline_ms` has passed."""
         if not self._last_id:
-            # Random: a late answer to an earlier run of this process must match no call of this run.
+            # Start at a random value, so that a late answer to an earlier run of this process cannot match a call of
+            # this run.
             self._last_id = int.from_bytes(self._random_bytes(4), "big")
         self._last_id += 1
         deadlines, tables = self._deadlines, self._tables.values()
@@ -153,7 +161,7 @@ class _Numbered:
 
 
 class CallRouter(_Numbered):
-    """A member's side of calls: it passes them on, and their answers."""
+    """Forwards calls between applications through a member, and relays their answers."""
 
     def __init__(
         self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
@@ -170,7 +178,7 @@ class CallRouter(_Numbered):
         return {**super().sizes, "ways": len(self._route_to)}
 
     def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
-        """Take a message of a member or a client that belongs to this cluster."""
+        """Handle a call-related message from a member or client of this cluster."""
         if type(message) is RoutedCall:
             self._called(source, message, now)
         elif type(message) is RoutedReply:
@@ -200,11 +208,11 @@ class CallRouter(_Numbered):
             return
         known = self._route_to.get(call.target)
         routes: list[Source] = [] if known is None else [known]
-        if isinstance(source, bytes) and source != known:  # another member's call goes to clients only
+        if isinstance(source, bytes) and source != known:  # a call from a member is only forwarded to clients
             routes += self._node.reachable_members()
         routes = [route for route in routes if route != source and self._node.can_reach(route)]
         if routes and len(self._forwards) >= self._pending_max:
-            why = f"this member already passes on {self._pending_max} calls"
+            why = f"this member is already forwarding {self._pending_max} calls"
             self._out.send_to(source, self._refusal(call.call_id, why))
         else:
             self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
@@ -212,7 +220,7 @@ class CallRouter(_Numbered):
     def _pass_on(
         self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
     ) -> None:
-        """Send a call on the first of these routes. The others follow while it is certainly not delivered."""
+        """Forward a call on the first of `routes`. The remaining routes are tried only if it was definitely not delivered."""
         if not routes:
             self._out.send_to(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
             return
@@ -224,7 +232,7 @@ class CallRouter(_Numbered):
     def _replied(self, source: Source, reply: RoutedReply, now: int) -> None:
         forward = self._forwards.get(reply.call_id)
         if forward is None or forward.via != source:
-            # The call has ended, or belongs to an earlier run of this process.
+            # The call has finished, or belongs to an earlier run of this process.
             self.counters["replies_unknown"] += 1
             return
         del self._forwards[reply.call_id]
@@ -234,18 +242,18 @@ class CallRouter(_Numbered):
             self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))
 
     def not_sent(self, source: Source, call_id: int, now: int) -> None:
-        """A ServiceCall to this source was dropped before it was sent."""
+        """Treat a call as undelivered, because it was dropped before it could be sent to `source`."""
         self._replied(source, RoutedReply(call_id, CallStatus.UNREACHABLE, b""), now)
 
     def link_down(self, source: Source) -> None:
-        """Calls sent there may be lost."""
+        """Report an unknown outcome for each call that was forwarded to `source`, whose connection has been lost."""
         for id in [id for id, forward in self._forwards.items() if forward.via == source]:
             forward = self._forwards.pop(id)
             if self._node.can_reach(forward.asker):
                 self._out.send_to(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
 
     def source_gone(self, source: Source) -> None:
-        """Its connection has closed for ever, or its process was replaced. Forget all that it sent."""
+        """Forget everything received from `source`, because it has disconnected for good or its process was replaced."""
         self.link_down(source)
         self._learn_route(source, 0)
         self._newest_from.pop(source, None)
@@ -258,13 +266,13 @@ class CallRouter(_Numbered):
 
 
 class Calls(_Numbered):
-    """A client's side of calls: those of its application, and those for it."""
+    """The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones."""
 
     def __init__(
         self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
     ) -> None:
         super().__init__(node, out, random_bytes, pending_max)
-        self.session = 0  # of this application, or 0
+        self.session = 0  # this application's session, or 0
         self.is_serving = False
         self._next_serving = NEVER
         self._pending: dict[int, _Pending] = {}
@@ -273,17 +281,18 @@ class Calls(_Numbered):
         outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
         self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
 
-    # -- of this process's application ---------------------------------------------------------------------
+    # -- for this process's application --------------------------------------------------------------------
 
     def submit(self, call: Request, now: int) -> None:
-        """Take a call with a target. It ends in the effects, at its deadline at the latest."""
+        """Send a call to its target session. The call appears in `Effects.completed` no later than its deadline."""
         self.counters["calls"] += 1
         if len(call.body) > BODY_SIZE_BYTES_MAX:
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
             self._end(call, None, error)
         elif len(self._pending) >= self._pending_max:
             message = (
-                f"{self._pending_max} calls of this process already wait for answers; back off and retry"
+                f"{self._pending_max} calls from this process are already waiting for answers; back off "
+                "and retry"
             )
             self._end(call, None, Overloaded(message))
         elif now >= call.deadline_ms:
@@ -293,7 +302,7 @@ class Calls(_Numbered):
             self._try_routes(_Pending(call, deadline_ms), now)
 
     def _try_routes(self, pending: _Pending, now: int) -> None:
-        """Send it on the first route that was not tried yet."""
+        """Send the call on the first untried route, or fail it as unreachable if no route is left."""
         call = pending.call
         target = call.target
         tried = pending.routes_tried
@@ -315,7 +324,7 @@ class Calls(_Numbered):
         )
 
     def _begin(self, pending: _Pending, route: Source) -> int:
-        # A new number for each route: a receiver drops numbers below its highest one.
+        # Use a new number for each route, because a receiver drops numbers below the highest that it has seen.
         id = self._number(pending.deadline_ms)
         pending.via = route
         pending.routes_tried.append(route)
@@ -326,14 +335,14 @@ class Calls(_Numbered):
         return id
 
     def serve(self, is_serving: bool, now: int) -> None:
-        """Begin or stop to take calls. Calls that were delivered before still need their answers."""
+        """Start or stop accepting calls. Calls that have already been delivered still need to be answered."""
         if is_serving != self.is_serving:
             self.is_serving = is_serving
             self._send_serving(self.session if is_serving else 0)
             self._plan_serving(now)
 
     def session_changed(self, session: int, now: int) -> None:
-        """The application has a new session; 0: none."""
+        """Record the application's new session id, or 0 for none, and announce it to the members if calls are accepted."""
         if session != self.session:
             self.session = session
             if self.is_serving:
@@ -341,7 +350,7 @@ class Calls(_Numbered):
                 self._plan_serving(now)
 
     def answer(self, number: int, status: int, body: bytes, now: int) -> None:
-        """Answer an inbound call. The answer is dropped if the call has ended."""
+        """Answer an inbound call. The answer is dropped if the call has expired or its connection was lost."""
         inbound = self._inbound.pop(number, None)
         if inbound is None:
             self.counters["answers_late"] += 1
@@ -372,7 +381,7 @@ class Calls(_Numbered):
         self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int
     ) -> None:
         if len(self._inbound) >= self._pending_max:
-            why = f"{self._pending_max} calls already wait for the called application"
+            why = f"{self._pending_max} calls are already waiting for the called application"
             self._reply(source, self._refusal(call_id, why), now)
             return
         deadline_ms = now + budget_ms
@@ -386,7 +395,7 @@ class Calls(_Numbered):
         id, status, body = message
         pending = self._pending.get(id)
         if pending is None or pending.via != source:
-            # The call has ended, or belongs to an earlier run of this process.
+            # The call has finished, or belongs to an earlier run of this process.
             self.counters["replies_unknown"] += 1
             return
         del self._pending[id]
@@ -395,7 +404,9 @@ class Calls(_Numbered):
             self._end(call, body, None)
         elif status == CallStatus.ERROR:
             error = commands.error_reply(body)
-            self._end(call, None, error or RemoteProtocolError("an error reply without an error"))
+            self._end(
+                call, None, error or RemoteProtocolError("received an error reply that contains no error")
+            )
         elif status == CallStatus.UNREACHABLE:
             self._try_routes(pending, now)
         else:
@@ -404,12 +415,12 @@ class Calls(_Numbered):
     # -- connections ---------------------------------------------------------------------------------------
 
     def link_up(self, name: str) -> None:
-        """A member is connected (again)."""
+        """Announce to a newly connected member that this session accepts calls, if it does."""
         if self.is_serving and self.session:
             self._out.send(name, Serving(self.session))
 
     def source_gone(self, member: str) -> None:
-        """The connection to a member is lost, and with it the calls that went through it."""
+        """Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection has been lost."""
         for id in [id for id, pending in self._pending.items() if pending.via == member]:
             self._lost(self._pending.pop(id).call)
         self._newest_from.pop(member, None)
@@ -439,7 +450,7 @@ class Calls(_Numbered):
     # -- outcomes ------------------------------------------------------------------------------------------
 
     def fail_all(self, error: CoordError) -> None:
-        """The node stops: end every call. Each of them was sent."""
+        """Fail every pending call with `CallLost` when the node stops, since each of them has already been sent."""
         pending = list(self._pending.values())
         self._pending.clear()
         self._inbound.clear()

@@ -22,13 +22,15 @@ Address = TypeVar("Address", int, bytes)
 
 class PeerConnection(Generic[Address]):
     """
-    Everything that a frame needs on its way between the transport and the kernel. Each handshake creates a new one.
+    An authenticated connection, with the state needed to pass frames between the transport and the kernel.
+
+    Each handshake creates a new instance.
 
     Attributes:
         address: The transport's id of a connection that this node has opened, or the route of one that it has accepted.
         channel: The ciphers, and the identity of the peer.
-        handler: Receives each batch, as `handler(source, messages, now)`. It decides what the peer is able to do.
-        source: The peer as the handler knows it: a member's name, or a route.
+        handler: Receives each batch, as `handler(source, messages, now)`. It determines what the peer is allowed to do.
+        source: How the peer is identified to the handler: a member's name, or a route.
         was_used: Set by each frame, so that idle connections can be found.
     """
 
@@ -49,7 +51,7 @@ class PeerConnection(Generic[Address]):
 
 
 class PeerListener(Protocol):
-    """A kernel, as the links see it."""
+    """The interface through which `Links` reports connections and messages to a kernel."""
 
     timers: TimerScheduler
 
@@ -59,7 +61,7 @@ class PeerListener(Protocol):
 
 
 class MemberListener(PeerListener, Protocol):
-    """A member's kernel, to which members and clients connect."""
+    """The interface of a member's kernel, which also accepts connections from members and clients."""
 
     def admits(self, name: str, disk_id: bytes) -> bool: ...
     def watch_membership(self, on_change: Callable[[], None]) -> None: ...
@@ -86,7 +88,7 @@ class FaultLog:
         self._limiter = LogLimiter()
 
     def report(self, peer: str, code: str, text: str, now: int) -> None:
-        """Count a fault, and log it unless the same one was logged a moment ago."""
+        """Count a fault, and log it unless the same fault was logged recently."""
         self.counters[code] += 1
         line = self._limiter.limit(f"{code} {peer}", text, now)
         if line is not None:

@@ -1,9 +1,9 @@
 """
-The node thread: the only place that touches sockets, files and clocks. Members and clients run the same loop.
+The node thread, which is the only code that touches sockets, files and clocks. Members and clients run the same loop.
 
-The loop sleeps in one poll until there is input or a timer is due. In each *turn* it gives all waiting input to the kernel,
-fires the timers, and carries out the effects. In the meantime, the next batch gathers in the queues. `member.driver` and
-`client.driver` have the parts that differ.
+The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
+the kernel, fires the timers, and carries out the effects. In the meantime, the next batch accumulates in the queues.
+The parts that differ between members and clients are in `member.driver` and `client.driver`.
 """
 
 from __future__ import annotations
@@ -41,22 +41,27 @@ __all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
 log = logging.getLogger("coordlib")
 
 POLLED_MAX: Final = 500
-"""After a poll with so many events, more input may be waiting. The kernel hears it before time passes."""
+"""If a poll returns this many events, more input may be waiting, and the kernel receives it before any timer fires."""
 
-STALL_MS: Final = 100  # the node thread woke up so much too late: see `_loop`
-DRAIN_MS_MAX: Final = 20  # then it waits so long for messages of that time
+STALL_MS: Final = 100  # Waking up later than this counts as a stall (see `_wait_and_turn`).
+DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
 WARN_EVERY_MS: Final = 60_000
-NO_QUORUM_MS: Final = 3000  # the log says why there is no leader after this time; elections are shorter
-STOP_GRACE_SECONDS: Final = 5.0  # beyond the timeout of a stop, for closing files and sockets
+NO_QUORUM_MS: Final = 3000  # Log why there is no leader after this time, which is longer than an election.
+STOP_GRACE_SECONDS: Final = 5.0  # Added to the stop timeout, for closing files and sockets.
 SIGNAL_LATENCY_SECONDS: Final = 0.25
-LOG_WAIT_SECONDS: Final = 0.1  # for the handlers of a record, unless they are still busy with earlier ones
-LOG_IDLE_SECONDS: Final = 1.0  # the thread of the handlers ends after so long without a record
-LOG_BACKLOG_MAX: Final = 1000  # records that wait for slow handlers; older ones are dropped
-RECENT_LOG_MAX: Final = 20  # lines of the log that the status has
+# How long to wait for log handlers, unless they are still busy with earlier records.
+LOG_WAIT_SECONDS: Final = 0.1
+LOG_IDLE_SECONDS: Final = 1.0  # the logging thread exits after being idle for this long
+LOG_BACKLOG_MAX: Final = 1000  # records waiting for slow handlers; older ones are dropped
+RECENT_LOG_MAX: Final = 20  # the number of log lines included in the status
 
 
 def _handle(record: logging.LogRecord) -> None:
-    """`Logger.handle` of our logger. The application's log handlers must neither stop a thread of ours nor hold up a node."""
+    """
+    Pass a log record to the application's handlers, without letting them kill a coordlib thread or block a node.
+
+    This function replaces `Logger.handle` on the "coordlib" logger.
+    """
     thread = threading.current_thread()
     if isinstance(thread, _NodeThread):
         thread.log(record)
@@ -66,7 +71,7 @@ def _handle(record: logging.LogRecord) -> None:
     except BaseException:
         if not thread.name.startswith("coordlib-"):
             raise
-        logging.Handler().handleError(record)  # on standard error
+        logging.Handler().handleError(record)  # prints to standard error
 
 
 log.handle = _handle  # type: ignore[method-assign]
@@ -74,32 +79,32 @@ log.addFilter(escape_record)
 
 
 class _NodeThread(threading.Thread):
-    """Its log records are handled on another thread. A log file on a disk that hangs must not delay the timers of a session."""
+    """A thread whose log records are handled on another thread, so that a hanging log file cannot delay session timers."""
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
         super().__init__(target=target, name=name, daemon=True)
         self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
         self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
-        self._written = Flag()  # of the latest call of `_write`
+        self._written = Flag()  # set when the latest call of `_write` finishes
         self._written.set()
 
     def close_log(self) -> None:
-        """After the last record: let the writer end. A handler that hangs is left behind."""
+        """Shut down the logging thread after the last record, without waiting for a handler that hangs."""
         self._writer.close(LOG_WAIT_SECONDS, drain=True)
 
     def log(self, record: logging.LogRecord) -> None:
         self._records.append(record)
         if self._writer.backlog > 1:
-            return  # a call of `_write` has yet to begin
+            return  # a call of `_write` is already queued
         was_idle, written = self._written.is_set(), Flag()
         try:
             self._writer.submit(partial(self._write, written))
-        except RuntimeError:  # there is no free thread, or the interpreter is ending
+        except RuntimeError:  # no thread is available, or the interpreter is shutting down
             logging.Logger.handle(log, self._records.pop())
             return
         self._written = written
         if was_idle:
-            written.wait(LOG_WAIT_SECONDS)  # as a rule, a record comes before what the node does next
+            written.wait(LOG_WAIT_SECONDS)  # Normally, the record is written before the node's next action.
 
     def _write(self, written: Flag) -> None:
         while self._records:
@@ -108,16 +113,16 @@ class _NodeThread(threading.Thread):
 
 
 def wall_ms() -> int:
-    """Milliseconds since 1970 by this machine's wall clock: for dates, never for deadlines."""
+    """Return the wall-clock time in milliseconds since 1970. Use it for dates, never for deadlines."""
     return time.time_ns() // 1_000_000
 
 
 class Flag:
     """
-    A `threading.Event` that is never cleared. A signal handler may use it at every moment.
+    A one-shot equivalent of `threading.Event` that is safe to use from a signal handler.
 
-    An Event has a lock. If a signal handler interrupts a thread that holds it, `set` blocks every other thread until the
-    handler returns, and the handler may wait for just that thread.
+    An `Event` contains a lock. If a signal handler interrupts the thread that holds that lock, any other thread that
+    calls `set` blocks until the handler returns, which is a deadlock if the handler is waiting for that thread.
     """
 
     def __init__(self) -> None:
@@ -130,21 +135,22 @@ class Flag:
 
     def set(self) -> None:
         self._is_set = True
-        with contextlib.suppress(RuntimeError):  # it was set before
+        with contextlib.suppress(RuntimeError):  # the flag was already set
             self._waiting.release()
 
     def wait(self, timeout_seconds: float) -> bool:
-        """Whether it is set, at the latest after this time."""
+        """Wait up to `timeout_seconds` for the flag to be set, and return True if it is."""
         deadline = time.monotonic() + timeout_seconds
         while not self._is_set and (left := deadline - time.monotonic()) > 0:
-            # In short waits: Python handles a signal that arrives just before a wait only after it.
+            # Use short waits, because Python handles a signal that arrives just before a wait only after the wait
+            # returns.
             if self._waiting.acquire(timeout=min(left, SIGNAL_LATENCY_SECONDS)):
-                self.set()  # for the next thread that waits
+                self.set()  # wake the next waiting thread
         return self._is_set
 
 
 class Kernel(PeerListener, Protocol):
-    """A member or a client without I/O, as the loop sees it."""
+    """The interface through which the node loop drives the I/O-free logic of a member or a client."""
 
     @property
     def has_usable_leader(self) -> bool: ...
@@ -168,19 +174,19 @@ K = TypeVar("K", bound=Kernel)
 
 class BaseDriver(Generic[K]):
     """
-    What the drivers of members and clients share. Any thread may call the public methods.
+    Base class for the node threads of members and clients.
 
-    So may a signal handler, whatever it interrupts.
+    The public methods may be called from any thread, and from a signal handler regardless of what it has interrupted.
 
     Attributes:
-        start_error: Stopped the node before it had a leader.
-        fatal: Stopped it later.
+        start_error: The error that stopped the node before it first had a leader.
+        fatal: The error that stopped the node after it had started.
     """
 
     clock: Callable[[], int] = staticmethod(monotonic_ms)
     wall_clock: Callable[[], int] = staticmethod(wall_ms)
     _reconnect_ms_max: int
-    _ping_ms = 1000  # the transport probes its connections so often
+    _ping_ms = 1000  # the interval at which the transport probes its connections
     _busy: str  # why the node thread may be late
 
     def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
@@ -189,13 +195,13 @@ class BaseDriver(Generic[K]):
         self.late_ms_max = 0
         self.name = name
         self._shard_text = f" (shard {place_of(settings.group)[0]})" if settings.group else ""
-        # Before anything is opened: an error here leaves no port and no file open.
+        # Do this before anything is opened, so that an error leaves no port or file open.
         self._keys = ClusterKeys.from_secrets(
             settings.secrets, settings.cluster, is_client=isinstance(settings, ClientSettings)
         )
         self._make_transport = find_transport(settings.transport)
         self._needs_keys = getattr(self._make_transport, "needs_keys", True)
-        load_cryptography()  # here, because no thread of ours imports a module
+        load_cryptography()  # load it here, because coordlib's threads never import modules
         self.replica = Replica(
             _random_id(),
             HybridClock(monotonic_ms, wall_ms()),
@@ -204,13 +210,13 @@ class BaseDriver(Generic[K]):
         )
         self._questions: deque[Callable[[], None]] = deque()
         self._thread: threading.Thread | None = None
-        self._beginning = threading.Lock()  # taken once: by the node thread, or by a stop before it has begun
+        self._beginning = threading.Lock()  # Acquired once, by the node thread or by a stop that precedes it.
         self._started = Flag()
-        self._stop_deadline_ms: int | None = None  # set: the node is to stop
+        self._stop_deadline_ms: int | None = None  # set when the node is asked to stop
         self._stopped = Flag()
         self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
         self._late_warned_ms = 0
-        self._quorum_warning_ms = 0  # when to warn, if there is no leader until then
+        self._quorum_warning_ms = 0  # when to warn if there is still no leader
         self._quorum_timer = Timer(0)
         # Opened by the node thread.
         self._transport: FrameTransport | None = None
@@ -220,31 +226,36 @@ class BaseDriver(Generic[K]):
     # -- life ----------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Start the node thread, and return at once. The node tries to reach the cluster until it is stopped."""
+        """Start the node thread without waiting for it. The node keeps trying to reach the cluster until it is stopped."""
         thread = self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
         fork.register(self)
         thread.start()  # not `self._thread`: a signal handler may have replaced it, see `_wake_or_begin`
 
     def begin_stop(self, timeout_seconds: float) -> None:
-        """Let the node thread begin what `stop` waits for."""
+        """Ask the node thread to stop within `timeout_seconds`, without waiting for it."""
         if self._stop_deadline_ms is None:
             self._stop_deadline_ms = monotonic_ms() + max(0, round(timeout_seconds * 1000))
         self._wake()
 
     def stop(self, timeout_seconds: float) -> None:
-        """Close the session, or hand over the leadership, within the timeout. Then close everything. Idempotent."""
+        """
+        Stop the node, and close its files and sockets.
+
+        The node first gets up to `timeout_seconds` to close its session or hand over the leadership. Calling this
+        method again has no effect.
+        """
         self.begin_stop(timeout_seconds)
         if self._beginning.acquire(blocking=False):
-            self._end()  # the node thread will find that it must not begin
+            self._end()  # the node thread will exit as soon as it starts
         elif self._thread is not threading.current_thread():
             self._stopped.wait(timeout_seconds + STOP_GRACE_SECONDS)
 
     def wait_for_start(self, timeout_seconds: float) -> bool:
-        """Whether the node has had a leader, or has stopped, at the latest after this time."""
+        """Wait up to `timeout_seconds` for the node to find a leader or to stop. Return False on timeout."""
         return self._started.wait(timeout_seconds)
 
     def wait_for_end(self, timeout_seconds: float) -> bool:
-        """Whether the node has stopped, at the latest after this time."""
+        """Wait up to `timeout_seconds` for the node to stop. Return False on timeout."""
         return self._stopped.wait(timeout_seconds)
 
     @property
@@ -253,16 +264,16 @@ class BaseDriver(Generic[K]):
 
     @property
     def error(self) -> CoordError | None:
-        """What has stopped the node, if it was not asked to stop."""
+        """The error that stopped the node, or None if it is still running or was asked to stop."""
         return self.fatal or (None if isinstance(self.start_error, ClusterClosed) else self.start_error)
 
     @property
     def has_opened(self) -> bool:
-        """Whether it has opened its files and sockets."""
+        """True once the node has opened its files and sockets."""
         return self._kernel is not None
 
     def after_fork_in_child(self) -> None:
-        """Forget the keys. This driver is of no more use."""
+        """Erase the keys in a forked child. The driver cannot be used afterwards."""
         if self._links is not None:
             self._links.wipe()
         self._keys.wipe()
@@ -270,7 +281,7 @@ class BaseDriver(Generic[K]):
     # -- questions -----------------------------------------------------------------------------------------
 
     def ask(self, question: Callable[[], Any], timeout_seconds: float) -> Any:
-        """Run a short function in the node thread, where it may look at the kernel. Returns its result."""
+        """Run a short function in the node thread, where it can safely access the kernel, and return its result."""
         done = Flag()
         answer: list[Any] = []
 
@@ -301,7 +312,7 @@ class BaseDriver(Generic[K]):
         self._wake()
 
     def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
-        """The status of the kernel, with counters of the transport."""
+        """Return the kernel's status together with the transport's counters."""
 
         def question() -> dict[str, Any]:
             assert self._kernel is not None
@@ -330,7 +341,8 @@ class BaseDriver(Generic[K]):
         if self._transport is not None:
             self._transport.wake()
         elif self._thread is None or not self._thread.is_alive():
-            # A signal handler interrupts `begin`, and would wait for a thread that cannot start. One of both threads goes on.
+            # A signal handler has interrupted `begin`, and would wait for a thread that cannot start. Only one of the
+            # two threads continues.
             self.begin()
 
     # -- the node thread -----------------------------------------------------------------------------------
@@ -354,7 +366,7 @@ class BaseDriver(Generic[K]):
         try:
             self._close()
         except Exception:
-            # Go on: otherwise callers would wait for this node for ever.
+            # Continue, because otherwise callers would wait for this node for ever.
             log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
         if not self._started.is_set() and self.start_error is None:
             self.start_error = ClusterClosed("closed while starting")
@@ -385,7 +397,7 @@ class BaseDriver(Generic[K]):
         return transport
 
     def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
-        """Only a member has a `disk_id`."""
+        """Create the node's `Links`. Only a member passes a `disk_id`."""
         assert self._transport is not None
         identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
         return Links(
@@ -393,7 +405,7 @@ class BaseDriver(Generic[K]):
         )
 
     def _close(self) -> None:
-        """Close everything. An error does not keep the others open."""
+        """Close all resources, even if closing one of them raises an error."""
         with contextlib.ExitStack() as stack:
             stack.callback(self._keys.wipe)
             for resource in self._resources():
@@ -402,19 +414,19 @@ class BaseDriver(Generic[K]):
             stack.callback(fork.unregister, self)
 
     def _resources(self) -> list[Any]:
-        """To be closed; the last one first."""
+        """Return the resources to close when the node stops. They are closed in reverse order."""
         return [self._transport]
 
     def _carry_out(self, kernel: K, now: int) -> None:
-        """Carry out the kernel's effects until there are none."""
+        """Carry out the kernel's effects until none are left."""
         raise NotImplementedError
 
     def _take_input(self, kernel: K, now: int) -> None:
-        """Give the kernel the input that does not come from the transport."""
+        """Pass the kernel any input that does not come from the transport."""
         raise NotImplementedError
 
     def _why_no_quorum(self) -> list[str]:
-        """What this node waits for, in words, and the reasons."""
+        """Return human-readable lines that describe what this node is waiting for and why."""
         raise NotImplementedError
 
     def _loop(self) -> None:
@@ -440,7 +452,10 @@ class BaseDriver(Generic[K]):
         self._carry_out(kernel, now)
 
     def _wait_and_turn(self, transport: FrameTransport, kernel: K, links: Links, before: int) -> int:
-        """Sleep until there is input or a timer is due, and run one turn. `before` is the result of the last call."""
+        """
+        Sleep until there is input or a timer is due, then run one turn. `before` is the time returned by the previous
+        call.
+        """
         timeout_ms = kernel.deadline - before
         if timeout_ms < 0:
             timeout_ms = 0
@@ -448,21 +463,26 @@ class BaseDriver(Generic[K]):
         now = monotonic_ms()
         late_ms = now - before - timeout_ms
         if late_ms > STALL_MS:
-            # This process did not run for a while, nor did the threads that fill the queues. Take the messages of
-            # that time before any timer fires, or a leader whose heartbeats are waiting would seem silent.
+            # This process was paused, including the threads that fill the queues. Receive the delayed messages before
+            # any timer fires, or a leader whose heartbeats are still queued would appear to have failed.
             events += transport.poll(DRAIN_MS_MAX / 1000)
             self._was_late(late_ms, now)
         return self._turn(kernel, links, events, now, late_ms)
 
     def _turn(self, kernel: K, links: Links, events: Sequence[TransportEvent], now: int, late_ms: int) -> int:
-        """Run one turn: input, then timers, then effects. Return the time of the timers. The simulator calls this, too."""
+        """
+        Run one turn of the loop, which processes input, then timers, then effects.
+
+        Return the time at which the timers ran. The simulator also calls this method.
+        """
         if events:
             links.receive(events, now)
         self._take_input(kernel, now)
         if len(events) < POLLED_MAX:
             now = (
                 self.clock()
-            )  # again, because a lease may only answer reads that arrived before the clock was read
+                # Read the clock again, because a lease may only answer reads that arrived before the clock was read.
+            )
             if late_ms > 0:
                 kernel.was_late(late_ms, now)
             kernel.tick(now)
@@ -475,7 +495,7 @@ class BaseDriver(Generic[K]):
         return now
 
     def _check_quorum(self, kernel: K, now: int) -> None:
-        """Warn if there is no leader to answer calls: after a few seconds, and then every minute."""
+        """Log a warning if no leader has been available for a few seconds, and repeat it every minute."""
         self._quorum_timer.set(now + NO_QUORUM_MS // 3)
         if kernel.has_usable_leader or self._stop_deadline_ms is not None:
             self._quorum_warning_ms = now + NO_QUORUM_MS
@@ -504,12 +524,13 @@ class BaseDriver(Generic[K]):
 
     @property
     def label(self) -> str:
-        """Begins each line in the log. Each shard has its own terms and leaders, so a line must name its shard."""
+        """The prefix of this node's log lines. It includes the shard, because each shard has its own terms and leaders."""
         return self.name + self._shard_text
 
     def _log(self, events: list[LogEvent]) -> None:
         for event in events:
-            text = event.message.encode(errors="replace").decode()  # a path may have bytes that CBOR refuses
+            # A path may contain bytes that CBOR rejects.
+            text = event.message.encode(errors="replace").decode()
             self._recent_log.append((self.clock(), text))
             fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
             extra = {"event": event.name, "node": self.name, **fields}

@@ -1,4 +1,4 @@
-"""What a kernel wants done, as data. The kernel decides; the driver, or the simulator, does it."""
+"""The actions that a kernel requests, represented as data. The driver or the simulator carries them out."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ Source: TypeAlias = str | bytes
 """The sender of a message: a member's name, or a client's route as bytes."""
 
 Asker: TypeAlias = bytes | tuple[str, bytes]
-"""Who gets the reply to a request: a client's route. Or the member that has passed it on, and its route to the client."""
+"""The recipient of a reply: either a client's route, or the forwarding member together with its route to the client."""
 
 OWN = "own"
 RECEIVED = "received"
 
 
 class BeginSnapshot(NamedTuple):
-    origin: str  # OWN or RECEIVED: two may be written at once
+    origin: str  # OWN or RECEIVED; both may be written at the same time
     meta: SnapshotMeta
 
 
@@ -50,7 +50,7 @@ class WriteSnapshot(NamedTuple):
 
 
 class FinishSnapshot(NamedTuple):
-    """Make it durable, then tell the kernel by `snapshot_stored(origin, meta)`."""
+    """An instruction to make a snapshot durable, and then call `snapshot_stored(origin, meta)` on the kernel."""
 
     origin: str
     meta: SnapshotMeta
@@ -61,7 +61,7 @@ class AbortSnapshot(NamedTuple):
 
 
 class SendChunk(NamedTuple):
-    """Read a piece of the newest snapshot (or of the one this transfer began with) and send it on the bulk lane."""
+    """An instruction to send a peer, on the bulk lane, a chunk of the snapshot that was newest when the transfer began."""
 
     peer: str
     term: int
@@ -70,23 +70,26 @@ class SendChunk(NamedTuple):
 
 
 class SendEvents(NamedTuple):
-    """Read events from a position on, and send them on the bulk lane to a peer that needs them for a snapshot."""
+    """
+    An instruction to send the events from `position` onwards, on the bulk lane, to a peer that needs them for a
+    snapshot.
+    """
 
     peer: str
     term: int
-    index: int  # type: ignore[assignment]  # of the snapshot; hides tuple.index()
+    index: int  # type: ignore[assignment]  # the snapshot's index; hides tuple.index()
     position: int
     size: int
 
 
 class EndTransfer(NamedTuple):
-    """No more pieces of a snapshot go to this peer: close the file."""
+    """An instruction to close the snapshot file that was being sent to `peer`, because no more chunks will be sent."""
 
     peer: str
 
 
 class CompactLog(NamedTuple):
-    """A snapshot covers everything up to and including `up_to`."""
+    """An instruction to discard the log entries up to and including `up_to`, which a snapshot now covers."""
 
     up_to: int
 
@@ -104,14 +107,14 @@ DiskEffect: TypeAlias = (
 
 
 class Redirect(NamedTuple):
-    """Close the connections to a member, and open new ones."""
+    """An instruction to close the connections to a member and open new ones to `endpoint`."""
 
-    endpoint: str  # "": none
+    endpoint: str  # "" to open no new connections
     is_new_member: bool  # forget the processes that had this name before
 
 
 class LogEvent(NamedTuple):
-    """A structured log line: `name` is stable, `message` is for people, `fields` for machines."""
+    """A structured log record, with a stable `name`, a human-readable `message` and machine-readable `fields`."""
 
     level: int  # as in `logging`
     name: str
@@ -121,15 +124,16 @@ class LogEvent(NamedTuple):
 
 class InboundCall(NamedTuple):
     """
-    A call for this process's application, to be answered once by its `number`.
+    An incoming call for this process's application, which must be answered once, using its `number`.
 
-    `deadline_ms` is on this node's clock: after it nobody waits for the answer, and it is dropped.
+    `deadline_ms` is a time on this node's clock. After that time the caller is no longer waiting, and an answer is
+    dropped.
     """
 
-    number: int  # of this process
-    source: Source  # the member that has passed it on, or "" for this very process
-    call_id: int  # of that source
-    caller: int  # session of the calling application; 0: it had none when it called
+    number: int  # assigned by this process
+    source: Source  # the forwarding member, or "" for a call from this process
+    call_id: int  # assigned by the source
+    caller: int  # the caller's session, or 0 if it had none at the time
     budget_ms: int
     deadline_ms: int
     body: bytes
@@ -137,27 +141,29 @@ class InboundCall(NamedTuple):
 
 class SaveStates(NamedTuple):
     """
-    States of eventual maps for the disk: store all of them or none, in the background, then call `gossip.saved()`.
+    An instruction to store changes to eventual maps atomically in the background, and then call `gossip.saved()`.
 
-    Invariant: what the notes say of other members is not newer than the states.
+    Invariant: the progress of other members recorded in `notes` is never newer than the stored states.
     """
 
     states: list[tuple[bytes, bytes, int, bytes]]  # map, key, number, state
     gone: list[tuple[bytes, bytes]]  # map and key of forgotten deletions
     notes: bytes
-    up_to: int  # number of the last change that is stored then
+    up_to: int  # the number of the last change included
 
 
 class Effects:
     """
-    What a kernel wants done next. The driver takes each field in this order and leaves an empty one:
+    The actions that a kernel wants its driver to perform next.
 
-    1. `links`, `sends`, `client_sends` and `events`. They depend on nothing that is still to be written.
+    The driver processes the fields in the following order, and leaves each of them empty:
+
+    1. `links`, `sends`, `client_sends` and `events`, which do not depend on any pending write.
     2. `identity`: make it durable, then call `kernel.identity_stored()`.
     3. `persist`: make it durable, then call `kernel.raft_log.persisted()`.
     4. `disk` and `save`.
 
-    A client has only `sends` and `events`, and for its application `changes`, `completed` and `calls`.
+    A client uses only `sends` and `events`, plus `changes`, `completed` and `calls` for its application.
     """
 
     __slots__ = (
@@ -180,11 +186,11 @@ class Effects:
         self.calls: list[InboundCall] = []  # for this process's application
 
     def send(self, name: str, message: Any) -> None:
-        """Send to a peer."""
+        """Queue a message for the member `name`."""
         self.sends.setdefault(name, []).append((self.group, message))
 
     def send_to(self, source: Source, message: Any) -> None:
-        """Send to a member or a client."""
+        """Queue a message for `source`, which is either a member's name or a client's route."""
         if isinstance(source, bytes):
             self.send_client(source, message)
         else:
@@ -194,5 +200,5 @@ class Effects:
         self.client_sends.setdefault(route, []).append((self.group, message))
 
     def say(self, level: int, name: str, message: str, **fields: Any) -> None:
-        """Write a line to the log for people."""
+        """Queue a human-readable log message under the event name `name`."""
         self.events.append(LogEvent(level, name, message, fields))

@@ -1,8 +1,9 @@
 """
-The id of a cluster that was restored or repaired: time of the restore (6 bytes), random (2), id of the first cluster (16).
+The ids of clusters that have been restored or repaired.
 
-It differs from the original's id, so their members refuse each other. It ends the same, so the new cluster finds the
-branches that the original has prepared in databases.
+Such an id consists of the time of the restore (6 bytes), 2 random bytes, and the id of the original cluster (16 bytes).
+Because it differs from the original id, members of the two clusters refuse each other. Because it has the same suffix,
+the new cluster can find the branches that the original cluster prepared in databases.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ _ORIGIN_SIZE: Final = 16
 
 
 def origin_of(cluster_uuid: bytes) -> bytes:
-    """The id of the cluster before its first restore."""
+    """Return the id that the cluster had before it was first restored."""
     return cluster_uuid[-_ORIGIN_SIZE:]
 
 
@@ -24,5 +25,5 @@ def successor_of(cluster_uuid: bytes, now_ms: int, random: bytes) -> bytes:
 
 
 def replaces(one: bytes, other: bytes) -> bool:
-    """Whether both ids have the same origin, and the first cluster was restored later."""
+    """Return True if both ids come from the same original cluster, and `one` was restored more recently than `other`."""
     return origin_of(one) == origin_of(other) and one[:-_ORIGIN_SIZE] > other[:-_ORIGIN_SIZE]

@@ -1,10 +1,12 @@
 """
-The members of the cluster, as this node knows them. There is one `Membership`, and all parts of the node read it.
+This node's view of the cluster's members. Each node has one `Membership`, which all of its components read.
 
-The replicated list is `machine.members.MemberRegistry`. A node hears of its versions from its own machine, from configurations
-in its log, from its identity file and from other members. Every version is committed, so the newest one wins.
+The replicated list is `machine.members.MemberRegistry`. A node learns versions of that list from its own machine, from
+the configurations in its log, from its identity file and from other members. Every version is committed, so the newest
+one wins.
 
-Consensus has a `Configuration` of its own: the names that count in quorums. `member.reconfiguration` updates it.
+Consensus has a separate `Configuration` with the names that count towards quorums, which `member.reconfiguration`
+updates.
 """
 
 from __future__ import annotations
@@ -22,15 +24,15 @@ __all__ = ["Membership"]
 
 class Membership:
     """
-    Names, endpoints and disks of all members. Until this node hears of a cluster, these are the configured members.
+    The names, endpoints and disks of all members. Until this node discovers a cluster, it lists the configured members.
 
     Attributes:
-        cluster_uuid, founders: Of the cluster that this node has heard of; b"" before that.
-        version, records: See `MemberRegistry`. A node that was removed, or is not added yet, has no record.
-        voters: Their names.
-        disks: Member -> disk id, as far as it is known. Only this disk may vote under the member's name.
-        endpoints: Member -> where this node looks for it now; "" if that is not known.
-        revision: Grows with every change, so that readers notice it.
+        cluster_uuid, founders: The id and founding members of the discovered cluster. The id is b"" until then.
+        version, records: See `MemberRegistry`. A node that has been removed, or not yet added, has no record.
+        voters: The names of the voting members.
+        disks: The disk id of each member, where known. Only that disk may vote under the member's name.
+        endpoints: The endpoint at which this node currently tries to reach each member, or "" if it is unknown.
+        revision: Incremented on every change, so that readers can detect changes.
         on_change: Called after every change, for a reader that cannot wait until it next checks `revision`.
     """
 
@@ -58,9 +60,10 @@ class Membership:
 
     def _places(self, record: MemberRecord) -> list[str]:
         """
-        Where a member may be. The log and the settings may differ, and either may be right.
+        Return the candidate endpoints of a member, taken from the settings and from the log.
 
-        The settings may be older than a replacement. Or they know of a proxy, or of a move.
+        The two may differ, and either may be right. The settings may predate a replacement, but they may also reflect a
+        proxy or a move.
         """
         places = [
             place for place in dict.fromkeys((self.configured.get(record.name), record.endpoint)) if place
@@ -69,36 +72,40 @@ class Membership:
 
     @property
     def quorum(self) -> int:
-        """The smallest number of voters that is a majority."""
+        """The smallest number of voters that forms a majority."""
         return len(self.voters) // 2 + 1
 
     @property
     def digest(self) -> bytes:
-        """Equal on all members that were given the same names, and on all members of one cluster."""
+        """A hash of the founders' names, which is the same on all members of a cluster or with the same configured names."""
         return hashlib.sha256(cbor.encode([name for name, _ in self.founders])).digest()[:16]
 
     @property
     def member_list(self) -> MemberList:
-        """All this, for other members and for the identity file."""
+        """The membership as a `MemberList`, for sending to other members and storing in the identity file."""
         endpoints = tuple(item for item in self.endpoints.items() if item[1])
         return MemberList(
             self.cluster_uuid, self.founders, self.version, tuple(self.records.values()), endpoints
         )
 
     def admits(self, name: str, disk_id: bytes) -> bool:
-        """Whether a node has a record. Before the first change the name is enough: then `Peers.judge` checks the disk."""
+        """
+        Return True if a node with this name and disk is a member.
+
+        Until the member list first changes, the name is sufficient, because `Peers.judge` checks the disk.
+        """
         return self.disks.get(name) == disk_id if self.version else name in self.records
 
-    # -- news
+    # -- updates
 
     def learn_cluster(self, cluster_uuid: bytes, founders: Iterable[tuple[str, bytes]]) -> None:
-        """Take the founding members of a cluster instead of the configured ones. Only the first cluster counts."""
+        """Replace the configured members with the founding members of a cluster. Only the first call has any effect."""
         if not self.cluster_uuid:
             self.cluster_uuid, self.founders = cluster_uuid, tuple(sorted(founders))
             self._take(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)
 
     def learn(self, version: int, records: Iterable[MemberRecord]) -> None:
-        """Take a committed list of members, unless a newer one is known."""
+        """Adopt a committed member list, unless a newer version is already known."""
         if version > self.version:
             self.version = version
             self._take(records)
@@ -106,12 +113,12 @@ class Membership:
             self.learn_disks((record.name, record.disk_id) for record in records)
 
     def replace(self, records: Iterable[MemberRecord]) -> None:
-        """Take the members that etcd lists. From now on, no replicated list is newer."""
+        """Adopt the member list from etcd, which from now on takes precedence over any replicated list."""
         self.version = 1 << 62
         self._take(records)
 
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
-        """Take recorded disks of founding members; b"" is none. Returns whether anything is new."""
+        """Record the disk ids of founding members, ignoring empty ids. Return True if anything changed."""
         known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
         if self.version or known == self.disks:
             return False
@@ -119,14 +126,14 @@ class Membership:
         return True
 
     def learn_endpoints(self, endpoints: Iterable[Sequence[str]]) -> None:
-        """Take the endpoints of members that this node could not find otherwise."""
+        """Record the given endpoints for the members that have no known endpoint yet."""
         lacking = {name: endpoint for name, endpoint in endpoints if self.endpoints.get(name) == ""}
         if lacking:
             self._hints |= lacking
             self._take(self.records.values())
 
     def look_elsewhere(self, name: str) -> None:
-        """A member does not answer: try its other endpoint, if it has two."""
+        """Switch to the alternative endpoint of an unresponsive member, if it has one."""
         record = self.records[name]
         if len(self._places(record)) > 1:
             self._attempts[name, record.since] += 1

@@ -1,12 +1,12 @@
 """
-The contract between a group and its consensus: an ordered, durable log with a leader.
+The contract between a group and its consensus algorithm: an ordered, durable log with a leader.
 
-`ConsensusGroup` knows nothing else of consensus: no votes, no disks, no followers. So the log may be kept in different ways.
-`ReplicatedLog` keeps it by Raft on the members' own disks. Before there is a cluster, `Formation` stands in: a log without a
-leader.
+`ConsensusGroup` depends on nothing else, such as votes, disks or followers, so the log can be implemented in different
+ways. `ReplicatedLog` uses Raft and the members' own disks, and `EtcdLog` uses etcd. Until there is a cluster,
+`Formation` stands in as a log without a leader.
 
-`EtcdLog` keeps it in etcd. To add another log, make it in `MemberKernel._enter_cluster`. The kernel needs a
-`MemberLog`, of which `Formation` is the shortest example, and its `Consensus`.
+To add another log, create it in `MemberKernel._enter_cluster`. The kernel needs a `MemberLog`, of which `Formation` is
+the shortest example, and a matching `Consensus`.
 """
 
 from __future__ import annotations
@@ -23,33 +23,35 @@ __all__ = ["Consensus", "MemberLog", "OrderedLog"]
 
 class OrderedLog(Protocol):
     """
-    Every member reads the same entries in the same order. One member leads, and only it appends.
+    A replicated log in which every member reads the same entries in the same order, and only the leader appends.
 
-    What a log must promise:
+    An implementation must guarantee the following:
 
-    * An entry in `committed` is durable: no crash that the cluster survives loses it or changes its place.
-    * Terms only grow, and each has at most one leader. When a leader has read the entry `last_index` that it saw at its
-      election, it has read everything that any earlier leader has committed.
-    * A read in `confirmed` came in while this member led. What was committed by then has at most the index given with
-      it.
+    * An entry in `committed` is durable. No crash that the cluster survives can lose it or change its position.
+    * Terms only increase, and each term has at most one leader. Once a leader has read the entry that was `last_index`
+      at its election, it has read everything that any earlier leader committed.
+    * A read in `confirmed` arrived while this member was the leader, and the accompanying index covers everything that
+      was committed by then.
 
-    The group takes what it finds in `committed`, `confirmed`, `failed` and `restored`, and removes it there.
+    The group consumes the contents of `committed`, `confirmed`, `failed` and `restored`.
 
     Attributes:
-        term: Number of the present leadership. 0: there has been no leader yet.
-        leader: Name of the leading member; "" if it is not known.
-        last_index: Of the newest entry here, committed or not.
-        received_ms: When the newest command or snapshot arrived here, by the monotonic clock. Never earlier than that.
-        snapshot_index: The newest snapshot that was saved here stands for all entries up to this one.
-        snapshot_size_bytes: Of that snapshot.
-        is_saving_snapshot: `save_snapshot` is still at work, or the log wants no snapshot of this member now.
-        wants_commits: Set by the group: its member wants committed entries at once, for callers who wait for news.
-        committed: Entries to apply, in order.
-        has_news: Set when any of the following, or the leader, has changed. The group clears it.
-        confirmed: Reads, each with the index that must be applied before it is answered.
-        failed: Reads that can no longer be confirmed: this member has lost its leadership.
-        restored: A complete snapshot, to replace the state before anything in `committed` is applied. The entries in
-            between are gone.
+        term: The number of the current leadership, or 0 if there has been no leader yet.
+        leader: The name of the leader, or "" if it is unknown.
+        last_index: The index of the newest local entry, whether committed or not.
+        received_ms: The monotonic time at which the newest command or snapshot arrived here, or a later time.
+        snapshot_index: The last index covered by the newest locally saved snapshot.
+        snapshot_size_bytes: The size of that snapshot.
+        is_saving_snapshot: True while `save_snapshot` is in progress, or while the log needs no snapshot from this
+            member.
+        wants_commits: Set by the group when its member needs committed entries immediately, because callers are waiting
+            for changes.
+        committed: The entries to apply, in order.
+        has_news: Set when the leader or any of the following attributes has changed. The group clears it.
+        confirmed: Confirmed reads, each with the index that must be applied before it is answered.
+        failed: Reads that can no longer be confirmed, because this member has lost the leadership.
+        restored: A complete snapshot that must replace the state before anything in `committed` is applied. The entries
+            that it covers are no longer available.
     """
 
     @property
@@ -77,9 +79,9 @@ class OrderedLog(Protocol):
 
     def propose(self, data: bytes) -> Entry:
         """
-        Append an entry, if this member leads. What is proposed in one turn travels together.
+        Append an entry if this member is the leader. Entries proposed in the same turn are replicated together.
 
-        It may still be lost: then `committed` brings an entry of another term at its index.
+        The entry may still be lost, in which case `committed` delivers an entry from another term at its index.
 
         Raises:
             NotLeader, Overloaded: Nothing was appended.
@@ -87,43 +89,48 @@ class OrderedLog(Protocol):
 
     def confirm_read(self, read: object, *, by_quorum: bool = False) -> None:
         """
-        Find out whether this member still leads. `read` comes back in `confirmed` or `failed`.
+        Start confirming that this member is still the leader. `read` later appears in `confirmed` or `failed`.
 
         Args:
-            by_quorum: Do not rely on a lease, whose safety depends on clocks.
+            by_quorum: If True, do not rely on a lease, whose safety depends on clocks.
 
         Raises:
-            NotLeader, Overloaded: Nothing was asked, and nothing comes back.
+            NotLeader, Overloaded: The check was not started, and `read` will not appear in either list.
         """
 
     def hand_over(self) -> bool:
-        """Let another member lead. True while that is under way; False if this one does not lead, or no other can."""
+        """
+        Start transferring the leadership to another member.
+
+        Return True while the transfer is in progress, or False if this member is not the leader or no other member can
+        take over.
+        """
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
-        """Save the state as of `index`, a piece in each turn, and then drop the entries that it stands for."""
+        """Save the state as of `index`, one chunk per turn, and then drop the entries that the snapshot covers."""
 
 
 class MemberLog(OrderedLog, Protocol):
-    """The log as the member's kernel drives it: with time, and with the messages of other members."""
+    """An `OrderedLog` with the methods through which a member's kernel supplies time and messages from other members."""
 
     @property
     def deadline(self) -> int:
-        """When `tick` must be called at the latest."""
+        """The latest time at which `tick` must be called."""
 
     def tick(self, now: int) -> None: ...
 
     def remind(self) -> None:
-        """Called once a second: repeat what may have been lost."""
+        """Resend any messages that may have been lost. The kernel calls this once a second."""
 
     def advance(self, now: int) -> bool:
-        """Turn the input so far into effects. Returns whether it has done anything."""
+        """Turn the input received so far into effects. Return True if there was anything to do."""
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None: ...
 
     def peer_down(self, name: str) -> None: ...
 
     def receive(self, name: str, message: Any, now: int) -> bool:
-        """Returns whether the message was for the log."""
+        """Handle a message from the member `name`. Return False if the message is not meant for the log."""
 
     @property
     def counters(self) -> Mapping[str, int]: ...
@@ -134,7 +141,7 @@ class MemberLog(OrderedLog, Protocol):
 
 
 class Consensus(Protocol):
-    """What `Leadership` needs to choose the next leader, and to hand over to it."""
+    """The interface that `Leadership` uses to choose the next leader and transfer the leadership to it."""
 
     @property
     def node_id(self) -> str: ...
@@ -146,9 +153,9 @@ class Consensus(Protocol):
     def is_transferring(self) -> bool: ...
     @property
     def voters(self) -> Sequence[str]:
-        """Empty if the members do not elect their leader themselves."""
+        """The names of the voters, or an empty sequence if the members do not elect their leader themselves."""
 
     def successors(self, index: int) -> dict[str, int]:
-        """The members that have the log up to `index`, and could take over from this leader. Each with its last index."""
+        """Return the last log index of each member that has the log up to `index` and could take over as leader."""
 
     def transfer_leadership(self, name: str, /) -> object: ...

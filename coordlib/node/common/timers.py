@@ -1,9 +1,9 @@
 """
-The timers of one node. Sans-I/O.
+The timers of a node. This module performs no I/O.
 
-Each part of a kernel owns a `Timer`, and sets it whenever it learns that it will have something to do. The kernel adds the
-timers to its `TimerScheduler`. A turn of the node thread then compares the time with a single deadline, and visits no part that
-has neither input nor a timer that is due.
+Each component of a kernel owns a `Timer`, and sets it whenever it has future work to do. The kernel adds the timers to
+its `TimerScheduler`. Each turn of the node thread then compares the time with a single deadline, and skips the
+components that have neither input nor a timer that is due.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ NEVER: Final = 1 << 62
 
 class Timer:
     """
-    The time at which a part of a node wants to run. It fires once.
+    A one-shot timer that holds the time at which a component of a node needs to run.
 
     Attributes:
-        at: In milliseconds on the node's clock, or NEVER. A time in the past means as soon as possible.
+        at: The time in milliseconds on the node's clock, or NEVER. A time in the past means as soon as possible.
     """
 
     __slots__ = ("at", "scheduler")
@@ -36,17 +36,18 @@ class Timer:
             self.scheduler.deadline = at
 
     def no_later_than(self, at: int) -> None:
-        """Set the timer, unless it fires earlier anyway."""
+        """Set the timer to fire at `at`, unless it is already set to fire earlier."""
         if at < self.at:
             self.set(at)
 
 
 class TimerScheduler:
     """
-    Calls the owners of timers that are due. There are only about a dozen timers, so it does not sort them.
+    Runs the callbacks of the timers that are due. A node has only about a dozen timers, so they are not kept sorted.
 
     Attributes:
-        deadline: No timer is due before this time. If a timer was postponed, none may be due at this time either.
+        deadline: No timer is due before this time. If a timer has been postponed, it is possible that none is due at
+            this time either.
     """
 
     def __init__(self) -> None:
@@ -54,7 +55,7 @@ class TimerScheduler:
         self._callbacks: dict[Timer, Callable[[int], None]] = {}
 
     def add(self, callbacks: Mapping[Timer, Callable[[int], None]]) -> None:
-        """Add timers, each with the function to call when it fires. That function receives the time."""
+        """Add timers, each with a callback that receives the current time when the timer fires."""
         self._callbacks.update(callbacks)
         for timer in callbacks:
             timer.scheduler = self
@@ -65,7 +66,7 @@ class TimerScheduler:
             del self._callbacks[timer]
 
     def run(self, now: int) -> None:
-        """Fire the timers that are due, in the order in which they were added. Each fires at most once in a call."""
+        """Fire the timers that are due, in the order in which they were added. Each timer fires at most once per call."""
         for timer, callback in self._callbacks.items():
             if timer.at <= now:
                 timer.at = NEVER

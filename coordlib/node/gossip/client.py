@@ -1,4 +1,4 @@
-"""A client's half of gossip: it chooses one member, reads only the maps that it has opened, and completes flushes."""
+"""The client's side of gossip, which chooses one member, reads only the maps that are open, and completes flushes."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from coordlib.wire.messages import GossipQuery, GossipReply
 __all__ = ["ClientGossip"]
 
 SILENT_MS: Final = 2000
-"""A client leaves a member that owes it a query and has sent nothing for this long."""
+"""How long a client waits for an expected query from its member before it switches to another member."""
 
 CUT_OFF_MS: Final = 5000
-"""A client leaves a member that has not been in sync with a majority for this long. A lost round takes less."""
+"""How long a member may be out of sync with a majority before its clients switch. This is longer than one lost round."""
 
 AVOID_MS: Final = 10_000
-"""A client avoids a member that it has left until this long after the member's next message."""
+"""How long a client keeps avoiding a member that it has left, counted from that member's next message."""
 
 
 class ClientGossip(Gossip):
@@ -132,7 +132,7 @@ class ClientGossip(Gossip):
             self._send_query(source, now, maps=self._maps if paused is None else self._maps[paused[0] :])
 
     def _correct_clock(self, member: str, error_ms: int) -> None:
-        """Follow the member's clock."""
+        """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
         self.horizon.shift_clock(error_ms)
 
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
@@ -241,8 +241,9 @@ class ClientGossip(Gossip):
                 continue
             self._has_flush_timed_out = True
             request.error = CommitTimeout(
-                "the latest writes of eventual maps are not on a disk yet. They stay here, and are saved as soon as a member "
-                "can be reached whose disk or etcd works. Look at `coordlib status`"
+                "the latest writes to eventual maps are not on a disk yet. They are kept in this "
+                "process, and will be saved as soon as a member with a working disk or etcd can be "
+                "reached. Check `coordlib status`"
             )
             self._out.completed.append(request)
 

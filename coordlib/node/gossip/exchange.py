@@ -24,24 +24,24 @@ ROUND_MS: Final = 1000
 """How long a query waits for changes before it gets an empty reply."""
 
 LOST_MS: Final = 2000
-"""A query that is still unanswered after two rounds and this margin is sent again."""
+"""The margin beyond two rounds after which an unanswered query is considered lost and is resent."""
 
 BATCH_MS: Final = 10
-"""After a reply, new changes are collected for this long before they are sent."""
+"""How long new changes are collected after a reply before they are sent."""
 
 REPLY_SIZE_BYTES: Final = 128 * 1024
 
 ANSWERS_MAX: Final = 100
-"""The number of queries answered in one tick, so that the node also gets to its other input."""
+"""The maximum number of queries answered in one tick, so that the node can also process its other input."""
 
 BEGINNING: Final = Place(0, 0)
 
 
 @dataclass(slots=True)
 class GossipPeer:
-    """The state of the exchange with one connected replica."""
+    """The state of the gossip exchange with one connected replica."""
 
-    timer: int  # tells its timer from that of an earlier connection
+    timer: int  # distinguishes its timer from that of an earlier connection
     round_ms: int = ROUND_MS
 
     # We poll the peer.
@@ -72,7 +72,7 @@ class GossipPeer:
 
 
 class _Resync(NamedTuple):
-    """A read of everything that one member has, because this replica was away for too long."""
+    """A full reread of one member's data, which is needed when this replica has been disconnected for too long."""
 
     member: str
     last_before: int  # the number of our last change before the resync
@@ -81,9 +81,10 @@ class _Resync(NamedTuple):
 
 class Gossip(ABC):
     """
-    The base of `ClientGossip` and `MemberGossip`. It must only be used from the node thread.
+    Base class of `ClientGossip` and `MemberGossip`, which must only be used from the node thread.
 
-    A `Source` is a `str` for a member and `bytes` for a client. The abstract methods are what the two roles do differently.
+    A `Source` is a `str` for a member and `bytes` for a client. The abstract methods cover the differences between the
+    two roles.
     """
 
     def __init__(self, node: CallNode, out: Effects, replica: Replica, horizon: Horizon) -> None:
@@ -115,11 +116,11 @@ class Gossip(ABC):
 
     @abstractmethod
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
-        """Answer the peer's waiting query with `_send_changes`, if there is a reason to."""
+        """Answer the peer's waiting query with `_send_changes`, if there is something to report or the query is overdue."""
 
     @abstractmethod
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        """Process a reply whose horizon is acceptable, and poll again."""
+        """Merge a reply whose horizon is acceptable, and poll the peer again."""
 
     @abstractmethod
     def _correct_clock(self, member: str, error_ms: int) -> None:
@@ -128,7 +129,7 @@ class Gossip(ABC):
     @property
     @abstractmethod
     def _safe(self) -> int:
-        """The number up to which all changes of this replica are safe."""
+        """The change number up to which all of this replica's changes are stored on a disk or in etcd."""
 
     def status(self) -> dict[str, int]:
         replica = self.replica
@@ -149,13 +150,13 @@ class Gossip(ABC):
         self._ask_members(now)
 
     def link_down(self, source: Source) -> None:
-        """Abandon a resync from a peer that is unreachable. Any other member will do."""
+        """Abandon any resync from a peer that has become unreachable, so that it can be restarted with another member."""
         self.reschedule()
         if self._is_resyncing_from(source):
             self._resync = None
 
     def source_gone(self, source: Source, now: int) -> None:
-        """Forget a peer because its process has ended, or because this client has lost its connection to it."""
+        """Forget a peer because its process has exited, or because this client has lost its connection to it."""
         self.link_down(source)
         self._peers.pop(source, None)
         if isinstance(source, str):
@@ -188,7 +189,7 @@ class Gossip(ABC):
     def _send_query(
         self, source: Source, now: int, *, maps: tuple[bytes, ...] = (), seen: Iterable[Place] = ()
     ) -> None:
-        """Ask for the changes of `maps` (by default all), except our own and those that we have `seen` elsewhere."""
+        """Ask `source` for the changes to `maps` (all maps by default), except our own and those already `seen` elsewhere."""
         peer, run = self._peer(source, now), self.replica.run
         self._last_number += 1
         peer.asked, peer.asked_ms = self._last_number, now
@@ -270,7 +271,10 @@ class Gossip(ABC):
         self._due.update(dict.fromkeys(self._peers))
 
     def _answerable_query(self, peer: GossipPeer, is_overdue: bool) -> GossipQuery | None:
-        """Return the peer's waiting query. During a resync, queries are held until they are overdue."""
+        """
+        Return the peer's waiting query, or None if there is none. During a resync, a query is withheld until it is
+        overdue.
+        """
         return peer.query if self._resync is None or is_overdue else None
 
     def _has_unreported_flush(self, peer: GossipPeer) -> bool:
@@ -316,7 +320,7 @@ class Gossip(ABC):
     # -- time ----------------------------------------------------------------------------------------------
 
     def reschedule(self) -> None:
-        """Have `deadline` computed again. It depends on most of the state, so every kind of input calls this."""
+        """Schedule `deadline` to be recomputed. It depends on most of the state, so every kind of input calls this method."""
         self.timer.set(0)
 
     def on_timer(self, now: int) -> None:
@@ -359,7 +363,7 @@ class Gossip(ABC):
         self._mark_all_due()
 
     def _end_round(self, source: Source, now: int) -> None:
-        """Answer the peer's query if it has waited long enough, and repeat ours if it seems to be lost."""
+        """Answer the peer's query if it has timed out, and resend our own query if it appears to have been lost."""
         peer = self._peers[source]
         heapq.heappush(self._timers, (now + peer.round_ms, peer.timer, source))
         if peer.query is not None and now - peer.queried_ms >= peer.query.wait_ms:

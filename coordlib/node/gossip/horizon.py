@@ -18,7 +18,8 @@ FIRST_CHECKPOINT_MS: Final = 5000
 
 class Horizon:
     """
-    The bookkeeping behind `Replica.horizon_ms`: when the replica was in sync, and which of its changes a majority has.
+    Decides when a replica may forget deletions, by tracking when it was in sync and which of its changes a majority
+    has.
 
     Args:
         memory_ms: How long deletions are remembered.
@@ -26,7 +27,7 @@ class Horizon:
 
     Attributes:
         checkpoints: Pairs of a time and the number of the last change that a majority had at that time, oldest first.
-            Once the horizon passes a checkpoint, the deletions up to its change can be forgotten.
+            Once `Replica.horizon_ms` passes a checkpoint, the deletions up to its change can be forgotten.
         next_checkpoint_ms: When `add_checkpoint` is due, on the node's monotonic clock.
         is_forgetting: True while `forget` may have more to do.
     """
@@ -64,7 +65,10 @@ class Horizon:
         return self.synced_ms() > (horizon_ms + now_ms) // 2
 
     def shift_clock(self, error_ms: int) -> None:
-        """Correct the replica's clock. After a large correction, the times of the checkpoints are meaningless."""
+        """
+        Shift the replica's clock by `error_ms`, and discard the checkpoints if the shift is large enough to invalidate
+        them.
+        """
         self._replica.clock.shift(error_ms)
         if abs(error_ms) > self._interval_ms:
             self.checkpoints = ()
@@ -74,7 +78,8 @@ class Horizon:
         Record which changes a majority has, given the last change that each member has acknowledged.
 
         Returns:
-            False if no checkpoint was added because the clocks were set back. It would count as old immediately.
+            False if no checkpoint was added because the clocks were set back, which would make it count as old
+            immediately.
         """
         self.next_checkpoint_ms = now + self._interval_ms
         replica = self._replica

@@ -1,4 +1,7 @@
-"""A member's half of gossip: it polls all other members and its own clients, saves the replica, and raises the horizon."""
+"""
+The member's side of gossip, which polls the other members and its own clients, saves the replica, and raises the
+horizon.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +21,23 @@ from coordlib.wire.messages import GossipQuery, GossipReply
 __all__ = ["MemberGossip"]
 
 CLIENT_MS: Final = 5
-"""Each peer of a member makes the rounds with its clients this much longer, so that even 20,000 clients cost little."""
+"""
+The time added to a member's polling rounds with clients for each peer that it has, so that even 20,000 clients are
+cheap.
+"""
 
 
 class MemberGossip(Gossip):
     """
-    The gossip of a member, which has all eventual maps.
+    The member's side of the gossip protocol, which replicates all eventual maps.
 
     Args:
         quorum: Returns the size of a majority of the members.
-        saved: What the disk holds, or None if this member has no disk.
+        saved: The maps as loaded from disk, or None if this member has no disk.
 
     Attributes:
-        wanted_horizon_ms: The horizon that this member is ready for. If the maps are kept in etcd, the replica only adopts
-            it after it has been saved there.
+        wanted_horizon_ms: The horizon that this member is ready for. If the maps are kept in etcd, the replica only
+            adopts it after it has been saved there.
     """
 
     def __init__(
@@ -104,7 +110,7 @@ class MemberGossip(Gossip):
             super()._receive_reply(source, peer, reply, now)
 
     def _correct_clock(self, member: str, error_ms: int) -> None:
-        """Follow the median of the members' clocks."""
+        """Record a member's clock offset, and shift this replica's clock to the median of all members' clocks."""
         self._clock_errors[member] = error_ms
         errors = sorted([*self._clock_errors.values(), 0])
         median_ms = errors[(len(errors) - 1) // 2]
@@ -167,7 +173,7 @@ class MemberGossip(Gossip):
     # -- saving --------------------------------------------------------------------------------------------
 
     def unsaved(self, size_bytes_max: int = 1 << 62) -> SaveStates:
-        """Return the changes that are not on the disk yet, or as many of them as fit."""
+        """Return the changes that have not been saved to disk yet, up to `size_bytes_max` bytes."""
         return self._saving.take_batch(self._cursors, size_bytes_max)
 
     def saved(self, batch: SaveStates, is_durable: bool, now: int) -> None:
@@ -178,7 +184,7 @@ class MemberGossip(Gossip):
             self._complete_flushes()
 
     def saved_in_etcd(self, up_to: int) -> None:
-        """Record that etcd has the changes of this member, which has no disk, up to this number."""
+        """Record that this diskless member's changes up to number `up_to` have been saved in etcd."""
         self.reschedule()
         self._is_saved_in_etcd, self._saving.up_to = True, up_to
         self.horizon.release_checkpoints()

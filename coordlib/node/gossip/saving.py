@@ -35,13 +35,13 @@ class SavedMaps(NamedTuple):
 
     @staticmethod
     def first_notes() -> bytes:
-        """Return the notes for states from a backup, which have no earlier run and no knowledge of other members."""
+        """Return the initial notes for states restored from a backup, which list no earlier runs and no other members."""
         return cbor.encode([[], b""])
 
 
 class SaveProgress:
     """
-    How much of a member's replica has been saved, and when the next save is due.
+    Tracks how much of a member's replica has been saved, and when the next save is due.
 
     Attributes:
         up_to: The number of the last change that has been saved.
@@ -89,7 +89,7 @@ class SaveProgress:
             self._forgotten += deletions
 
     def deadline(self, *, is_urgent: bool) -> int:
-        """Return the time at which `begin` is due."""
+        """Return the time at which `begin` should next be called, or NEVER if no save is needed or possible."""
         is_behind = self._replica.log.last > self.up_to or self._forgotten or self._are_notes_stale
         if not self._has_disk or self._is_saving or not is_behind:
             return NEVER
@@ -109,7 +109,7 @@ class SaveProgress:
             self._next_save_ms = self._retry_ms = now + SAVE_AGAIN_MS
 
     def take_batch(self, cursors: Mapping[str, Place], size_bytes_max: int) -> SaveStates:
-        """Return the unsaved changes, or as many of them as fit."""
+        """Return a batch of the unsaved changes, up to `size_bytes_max` bytes, together with the notes to store."""
         replica, horizon = self._replica, self._horizon
         states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)
         if is_complete:

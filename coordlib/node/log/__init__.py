@@ -1,6 +1,6 @@
 """
-The log on the members' own disks. It fulfils `node.common.ordered_log`, as `node.etcd` does.
+The log that the members keep on their own disks. Like `node.etcd`, it implements `node.common.ordered_log`.
 
-Begin with `replicated_log`, which joins `coordlib.raft` to the `peers` and to the `transfer` of snapshots. `formation` takes
-its place before there is a cluster.
+Start reading at `replicated_log`, which connects `coordlib.raft` to the `peers` and to the `transfer` of snapshots.
+`formation` takes its place until there is a cluster.
 """

@@ -1,4 +1,4 @@
-"""The log entry that changes who votes. `node.member.reconfiguration` decides when there is one."""
+"""The log entry that changes the set of voters. `node.member.reconfiguration` decides when to append one."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ __all__ = ["ConfigurationEntry"]
 
 class ConfigurationEntry(NamedTuple):
     """
-    The data of a CONFIGURATION entry. It has the committed list of members that says which disks its names stand for.
+    The payload of a CONFIGURATION entry, including the committed member list that maps its names to disks.
 
-    Disk, Wire: CBOR [[voters, learners, outgoing], version, [seat, ...]].
+    Disk, Wire: CBOR [[voters, learners, outgoing], version, [member record, ...]].
     """
 
     configuration: Configuration

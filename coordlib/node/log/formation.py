@@ -1,30 +1,33 @@
 """
-A member that belongs to no cluster yet, and how members form one. Sans-I/O.
+How members that do not belong to a cluster yet form or join one. This module performs no I/O.
 
-A member with an empty disk asks all configured members. If one belongs to a cluster, that one answers with `Form`, and
-this member joins. Otherwise they form a new cluster:
+A member with an empty disk contacts all configured members. If one of them belongs to a cluster, it answers with
+`Form`, and this member joins. Otherwise they form a new cluster:
 
-1. One member becomes the *candidate*: the one with the lowest name, once it has heard that all members are empty. With
-   `bootstrap=True`, any member that has heard from a quorum of empty members, after a second in which others could
-   answer.
-2. Each member *backs* one candidate. It writes the name to its disk before it announces it. A candidate backs itself.
-3. A candidate that a quorum backs makes a cluster id, and writes it down with the disk ids of all members that it has
-   heard from. The others join it as above.
+1. The member with the lowest name becomes the *candidate* once all members have announced that they are empty. With
+   `bootstrap=True`, any member can become a candidate once a quorum has announced this, after waiting a second for
+   others to answer.
+2. Each member *backs* one candidate, and writes the candidate's name to its disk before announcing it. A candidate
+   backs itself.
+3. A candidate that is backed by a quorum generates a cluster id, and stores it with the disk ids of all members that
+   have announced themselves. The others then join it as described above.
 
-A candidate that hears of another one with a lower name backs that one instead, and is never a candidate again. Members
-that had backed it may then back another. So the candidate with the lowest name always remains one. It waits for all
-members, unless it or one of its backers was started with `bootstrap=True`.
+A candidate that learns of a candidate with a lower name backs that one instead, and never becomes a candidate again.
+Its backers may then back another candidate. The candidate with the lowest name therefore always remains a candidate. It
+waits for all members, unless it or one of its backers was started with `bootstrap=True`.
 
-Invariant: at most one cluster forms, as long as no disk is lost before all members belong to it and the list of members
-stays the same.
-Why: two clusters would need two quorums, and these share a member. It backed both candidates, one after the other. It
-left the first one only after that one had written down that it backs another candidate. So the first was no candidate
-any more, and could not form a cluster later. (If a disk is lost, the rule that all members must be there and empty
-still protects. `bootstrap=True` gives that up.)
+Invariant: at most one cluster forms, provided that the list of members stays the same and no disk is lost before all
+members belong to the cluster.
 
-A wiped directory never forms a cluster: any member of the old one says which disk belongs to the name.
+Proof: two clusters would need two quorums, which share a member. That member must have backed both candidates, one
+after the other. It left the first only after the first had durably recorded that it backs another candidate, so the
+first was no longer a candidate and could not form a cluster later. (If a disk is lost, the rule that all members must
+be present and empty still gives protection. `bootstrap=True` gives that up.)
 
-A node that was added later, or replaces a lost disk, gets a `MemberList`. It joins when the leader has recorded its disk there.
+A wiped directory never forms a cluster, because any member of the old cluster reports which disk belongs to its name.
+
+A node that is added later, or that replaces a lost disk, receives a `MemberList`. It joins once the leader has recorded
+its disk in that list.
 """
 
 from __future__ import annotations
@@ -45,16 +48,20 @@ from coordlib.wire.messages import Announce, Form
 __all__ = ["Formation"]
 
 REFUSED_REMINDERS: Final = 2
-"""A refused node waits so many reminders for silent members. They may know that its name was given to a new disk."""
+"""
+The number of reminders for which a refused node waits for the members that have not answered.
+
+Those members may have learnt that the node's name has been assigned to a new disk.
+"""
 
 _NEVER: Final = 1 << 62
 
 
 class Formation:
     """
-    Stands in for the log until this member belongs to a cluster: an `OrderedLog` without a leader and without entries.
+    An `OrderedLog` without a leader or entries, which stands in until this member has formed or joined a cluster.
 
-    Every decision is a change of the disk's identity. When that is durable, `announce` tells the other members.
+    Every decision is a change to the disk's identity. Once the change is durable, it is announced to the other members.
     """
 
     def __init__(
@@ -74,7 +81,7 @@ class Formation:
         self._refusal: StartError | None = None
         self._refused_reminders = 0
         if self._disk.identity.backs not in peers.membership.endpoints:
-            # Backed under another list of members: that one cannot form a cluster with this member any more.
+            # The candidate was backed under another member list, and can no longer form a cluster with this member.
             self._disk.identity = self._disk.identity._replace(backs="")
         self.try_to_form()
 
@@ -86,10 +93,10 @@ class Formation:
             self.try_to_form()  # its announcement counts again
 
     def peer_down(self, name: str) -> None:
-        """Only members that are connected count."""
+        """Do nothing, because `try_to_form` only counts the members that are connected."""
 
     def receive(self, name: str, message: Any, now: int) -> bool:
-        """Take a message of another member's log. Returns whether it is of any use here."""
+        """Handle a formation message from the member `name`. Return False for any other kind of message."""
         if type(message) is Announce:
             if (
                 self._peers.heard(name, message)
@@ -105,7 +112,7 @@ class Formation:
         return True
 
     def members_changed(self) -> None:
-        """A member list has come: join its cluster if it has this disk."""
+        """Join the cluster if the newly received member list contains this node's disk."""
         membership, identity = self._peers.membership, self._disk.identity
         record = membership.records.get(identity.node_id)
         if identity.cluster_uuid or not membership.version:
@@ -113,16 +120,17 @@ class Formation:
         self._refusal = None
         if record is not None and record.disk_id == identity.disk_id:
             self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
-            self._peers.record_members()  # in the same write: without them it would take itself for a founder
+            # Record them in the same write, or this node would mistake itself for a founder.
+            self._peers.record_members()
         elif record is not None and record.removal != REPLACED:
             self._check_disk(membership.disks.items())
 
     def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
         """
-        Note if a member knows this node by another disk.
+        Check whether `disks` lists a different disk for this node, and remember the refusal if it does.
 
         Raises:
-            StartError: It does, and all members have answered.
+            StartError: A different disk is listed, and all members have answered.
         """
         try:
             self._peers.check_own_disk(disks)
@@ -132,7 +140,10 @@ class Formation:
             self._refusal = refusal
 
     def remind(self) -> None:
-        """Once a second: announce again what may have been lost, and go on with a quorum if that was asked for."""
+        """
+        Repeat announcements that may have been lost, and form a cluster from a quorum if bootstrapping. Called once a
+        second.
+        """
         self._refused_reminders = self._refused_reminders + 1 if self._refusal else 0
         if self._refusal is not None and self._refused_reminders >= REFUSED_REMINDERS:
             raise self._refusal
@@ -143,18 +154,18 @@ class Formation:
 
     def try_to_form(self, *, has_waited: bool = False) -> None:
         """
-        Back a candidate, become one, or form the cluster, as far as the announcements allow it.
+        Back a candidate, become a candidate, or form the cluster, as far as the announcements received so far allow.
 
         Args:
-            has_waited: All members that are there have had time to answer, so that a quorum may do.
+            has_waited: True if all running members have had time to answer, so that a quorum may be sufficient.
         """
         peers, identity = self._peers, self._disk.identity
         node_id = identity.node_id
         if identity.cluster_uuid or any(peer.is_formed for peer in peers.known.values()):
-            return  # there is a cluster: its members decide whether this one belongs to it
+            return  # a cluster exists, and its members decide whether this node belongs to it
         if peers.membership.cluster_uuid or self._refusal is not None:
-            return  # the same, although its members may have restarted since they said so
-        # A member that is away may belong to a cluster by now, whatever it has announced.
+            return  # likewise, even if its members have restarted since they announced it
+        # A disconnected member may belong to a cluster by now, whatever it announced earlier.
         heard = {
             name: peer.announce
             for name, peer in peers.known.items()
@@ -175,7 +186,7 @@ class Formation:
                 return
             self._disk.change(backs=node_id)
         backers = [announce for announce in heard.values() if announce.backs == node_id]
-        # A backer cannot form the cluster itself any more, so this node does as the backer was told.
+        # A backer can no longer form the cluster itself, so this node honours the backer's setting.
         wants_bootstrap = peers.wants_bootstrap or any(announce.wants_bootstrap for announce in backers)
         if len(backers) + 1 < quorum or not (has_heard_all or wants_bootstrap):
             return
@@ -185,7 +196,7 @@ class Formation:
         self._enter(self._random_bytes(16), tuple(disks.items()), "formed a new cluster")
 
     def _may_back(self, candidate: str) -> bool:
-        """Whether this node may switch its backing to `candidate`."""
+        """Return True if this node may switch its backing to `candidate`."""
         backed = self._disk.identity.backs
         if backed == self._disk.identity.node_id:
             return candidate < backed  # only to a lower name, so that one candidate always remains
@@ -194,22 +205,22 @@ class Formation:
 
     def _join(self, name: str, form: Form) -> None:
         """
-        Join the cluster that a peer belongs to.
+        Join the cluster that the peer `name` belongs to.
 
         Raises:
-            StartError: That cluster knows this node by another disk.
+            StartError: That cluster has a different disk recorded for this node.
         """
         peer, membership = self._peers.known[name], self._peers.membership
         if self._disk.identity.cluster_uuid or peer.announce is None or peer.problem or not form.cluster_uuid:
             return
         if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
-            return  # this node knows better
+            return  # this node has more recent information
         self._check_disk(form.disks)
         if self._refusal is None and membership.node_id in dict(form.disks):
             self._enter(form.cluster_uuid, form.disks, f"joined the cluster that {name!r} belongs to")
 
     def _enter(self, cluster_uuid: bytes, disks: tuple[tuple[str, bytes], ...], how: str) -> None:
-        """Belong to a cluster, as soon as the disk says so."""
+        """Write the cluster's id and disks to the identity file. This node belongs to the cluster once that is durable."""
         self._disk.change(cluster_uuid=cluster_uuid, disks=disks, backs="")
         self._out.say(
             logging.INFO,
@@ -218,13 +229,13 @@ class Formation:
             cluster_uuid=cluster_uuid.hex(),
         )
 
-    # -- for people
+    # -- status
 
     def status(self) -> dict[str, Any]:
         return {"is_formed": False, "problems": self.problems()}
 
     def problems(self) -> list[str]:
-        """Why there is no cluster yet."""
+        """Return human-readable reasons why this node does not belong to a cluster yet."""
         if self._peers.membership.cluster_uuid or self._refusal is not None:
             return self.awaited()
         lines = []
@@ -238,7 +249,11 @@ class Formation:
         return [*lines, *self.awaited()]
 
     def awaited(self) -> list[str]:
-        """What this node waits for: its record, or an unreachable candidate. Its backers form no cluster until it is back."""
+        """
+        Return messages that describe what this node is waiting for: its member record, or an unreachable candidate.
+
+        The backers of an unreachable candidate cannot form a cluster until that candidate returns.
+        """
         known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
         if self._refusal is not None:
             return [self._refusal.message]
@@ -274,7 +289,7 @@ class Formation:
             for candidate, names in backers.items()
         ]
 
-    # -- as a log: nobody leads, and there is nothing to apply
+    # -- the log interface: there is no leader and nothing to apply
 
     term = last_index = snapshot_index = snapshot_size_bytes = 0
     leader = ""
@@ -294,4 +309,4 @@ class Formation:
         return False
 
     def tick(self, now: int) -> None:
-        """There is nothing that takes time: `remind` is called anyway."""
+        """Do nothing, because all periodic work happens in `remind`."""

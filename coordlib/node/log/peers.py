@@ -1,14 +1,15 @@
 """
-The other members: are they connected, what did they announce, and is their disk the right one? Sans-I/O.
+Tracks the other members: their connections, their announcements, and whether they have the right disks.
 
-Members announce their cluster and their disk on every new connection. The cluster knows one disk for each name. A disk
-that was wiped, copied or swapped may have lost votes and entries that others count on, so it must not take part.
+Members announce their cluster and their disk on every new connection. The cluster records one disk for each name. A
+disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
+part. This module performs no I/O.
 
-Once the members have changed, a `MemberList` goes before every announcement. Then only the newest list says which disk is
-right: a member that has missed a replacement cannot stop the new disk.
+Once the membership has changed, a `MemberList` precedes every announcement. From then on, only the newest list
+determines which disk is right, so that a member that has missed a replacement cannot stop the new disk.
 
-Invariant: a peer is trusted only if it has announced, in this run of its process, this cluster's id and the disk that
-the cluster knows for its name. Consensus hears trusted peers only.
+Invariant: a peer is trusted only if the current run of its process has announced this cluster's id and the disk
+recorded for its name. Only messages from trusted peers reach consensus.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Pro
 __all__ = ["Peer", "Peers"]
 
 SEARCH_SECONDS: Final = 3
-"""A member with two possible endpoints is looked for at each of them for so long."""
+"""How long each of a member's two possible endpoints is tried before switching to the other."""
 
 
 class Peer:
-    """What this node knows of one other member. Positions are (term, index) of a last log entry."""
+    """This node's information about another member. A position is the (term, index) of a log's last entry."""
 
     __slots__ = (
         *("acknowledged", "acknowledged_by", "announce", "incarnation", "is_behind", "is_trusted", "is_up"),
@@ -40,35 +41,37 @@ class Peer:
     )
 
     def __init__(self, since: int, endpoint: str) -> None:
-        self.since = since  # of its member record
-        self.endpoint = endpoint  # where this node looks for it
-        self.missed_seconds = 0  # for how long it has not been there
-        self.offered_disk = b""  # of a node that wants to be this member, which has no disk yet
+        self.since = since  # from its member record
+        self.endpoint = endpoint  # where this node tries to reach it
+        self.missed_seconds = 0  # how long it has been unreachable
+        # The disk of a node that wants to become this member, while no disk is recorded.
+        self.offered_disk = b""
         self.is_up = False  # this node's connection to it is established
         self.incarnation = 0  # the run of its process
-        self.announce: Announce | None = None  # the last one of this run
+        self.announce: Announce | None = None  # the latest announcement of this run
         self.is_trusted = False
-        self.problem = ""  # why it is not trusted, for people
+        self.problem = ""  # a human-readable reason why it is not trusted
         self.told = (0, 0)  # position of this node's log, as last announced to it
         self.acknowledged = (0, 0)  # highest position that its disk has acknowledged to this node
         self.acknowledged_by = 0  # the incarnation that did so
-        self.is_behind = False  # its disk came back with less. Its vote does not count until it has caught up
+        # Its disk has lost acknowledged entries, so its vote does not count until it has caught up.
+        self.is_behind = False
         self.status: MemberStatus | None = None
         self.status_ms = 0
 
     @property
     def is_formed(self) -> bool:
-        """Whether it has announced that it belongs to a cluster."""
+        """True if the peer has announced that it belongs to a cluster."""
         return self.announce is not None and self.announce.cluster_uuid != b""
 
 
 class Peers:
     """
-    All other members by name.
+    Tracks the other members, exchanges announcements with them, and decides which of them to trust.
 
     Attributes:
-        is_formed: This node belongs to a cluster.
-        wants_bootstrap: The settings ask for a cluster without waiting for all members (`Formation`).
+        is_formed: True if this node belongs to a cluster.
+        wants_bootstrap: True if the settings allow forming a cluster without waiting for all members (see `Formation`).
     """
 
     def __init__(self, membership: Membership, disk: OwnDisk, out: Effects) -> None:
@@ -77,12 +80,12 @@ class Peers:
         self.known: dict[str, Peer] = {}
         self.is_formed = False
         self.wants_bootstrap = False
-        self.profile: Profile | None = None  # goes with each announcement, see `node.member.profiles`
+        self.profile: Profile | None = None  # sent with each announcement (see `node.member.profiles`)
         self._out = out
         self.follow()
 
     def enter_cluster(self) -> None:
-        """This node's disk says that it belongs to a cluster, and which disks the members have."""
+        """Mark this node as belonging to a cluster, and load the members and their disks from its identity file."""
         identity = self.disk.identity
         self.is_formed = True
         self.wants_bootstrap = False
@@ -94,10 +97,10 @@ class Peers:
             self.membership.learn_endpoints(endpoints)
         self.follow()
 
-    # -- members that come and go
+    # -- membership changes
 
     def follow(self) -> list[str]:
-        """Keep a peer and connections for each other member. Returns the names whose records are gone."""
+        """Update the peers and their connections to match the membership. Return the names whose records no longer exist."""
         membership, links = self.membership, self._out.links
         records = membership.records
         gone = [
@@ -119,7 +122,7 @@ class Peers:
         return gone
 
     def search(self) -> None:
-        """Once a second: look elsewhere for members that do not answer."""
+        """Try the alternative endpoints of members that have been unreachable for a while. Called once a second."""
         for name, peer in self.known.items():
             peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
             if peer.missed_seconds > SEARCH_SECONDS:
@@ -127,7 +130,7 @@ class Peers:
                 self.membership.look_elsewhere(name)
 
     def take_member_list(self, member_list: MemberList) -> bool:
-        """Learn from another node's list of members. Returns whether that node could learn from this one's."""
+        """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
         membership = self.membership
         if not member_list.cluster_uuid or self.disk.identity.cluster_uuid not in (
             b"",
@@ -143,7 +146,10 @@ class Peers:
         return self.is_formed and (member_list.version < membership.version or bool(lacking))
 
     def take_offer(self, name: str, announce: Announce) -> bool:
-        """Note that a node wants to be a member that has no disk yet. Returns whether that is new."""
+        """
+        Record a node's offer of its disk for a member that has no disk yet. Return True if the offer is new and
+        acceptable.
+        """
         peer = self.known.get(name)
         if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
             return False
@@ -155,8 +161,10 @@ class Peers:
 
     def check_membership(self) -> None:
         """
+        Check that this node is still a member of the cluster.
+
         Raises:
-            MemberRemoved: This node belonged to the cluster, and has no member record any more.
+            MemberRemoved: This node has been removed from the cluster, or replaced by another disk.
         """
         name, record = self.membership.node_id, self.membership.records.get(self.membership.node_id)
         if not self.membership.version:
@@ -195,7 +203,10 @@ class Peers:
         )
 
     def announce(self, name: str) -> None:
-        """Announce this node to a peer. While the cluster forms, each decision is durable before anybody hears of it."""
+        """
+        Send this node's announcement to a peer. While the cluster is forming, a decision is only announced once it is
+        durable.
+        """
         if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
             self._out.send(name, self.membership.member_list)
         if self.is_formed or self._out.identity is None:
@@ -212,7 +223,7 @@ class Peers:
     # -- what peers announce
 
     def heard(self, name: str, announce: Announce) -> bool:
-        """Note an announcement. Returns False if both nodes would form a cluster, but with different members."""
+        """Record a peer's announcement. Return False if both nodes are forming a cluster but have different member lists."""
         peer = self.known[name]
         peer.announce = announce
         peer.is_trusted = False
@@ -221,20 +232,20 @@ class Peers:
         if not is_forming or announce.members_digest == self.membership.digest:
             return True
         if any(disk for _, disk in announce.known_disks):  # then its digest is not from its settings
-            peer.problem = f"member {name!r} has found a cluster, and waits to join it"
+            peer.problem = f"member {name!r} has found a cluster, and is waiting to join it"
             return False
         peer.problem = (
-            f"member {name!r} was given another list of members than this node "
+            f"member {name!r} was given a different list of members from this node "
             f"({', '.join(self.membership.endpoints)}): give every member the same list, then restart"
         )
         self._out.say(logging.ERROR, "members.differ", peer.problem, peer=name)
         return False
 
     def compare_position(self, name: str, announce: Announce) -> None:
-        """Find out whether a peer's disk has come back with less than it acknowledged."""
+        """Check whether a peer's log is now shorter than what it had acknowledged, and mark the peer as behind if so."""
         peer = self.known[name]
         term, index = peer.acknowledged
-        # What this very run has acknowledged is not lost: then the announcement is late.
+        # Nothing that the current run has acknowledged can be lost, so in that case the announcement is just late.
         is_late = peer.acknowledged_by == peer.incarnation
         peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_late
         if peer.is_behind:
@@ -248,16 +259,16 @@ class Peers:
 
     def judge(self, name: str) -> Refusal | Form | MemberList | None:
         """
-        Decide whether a peer is trusted, and return the answer to its announcement.
+        Decide whether the peer `name` is trusted, and return the reply to its announcement, if any.
 
         Raises:
-            StartError: This node must stop. Its own disk is not the one that the cluster knows.
+            StartError: The cluster has a different disk recorded for this node, so this node must stop.
         """
         peer, identity = self.known[name], self.disk.identity
         announce = peer.announce
         assert announce is not None
         if not self.check_cluster(name, announce.cluster_uuid):
-            # Another cluster's knowledge of disks says nothing about this one's: it must not stop a healthy member.
+            # Another cluster's disk records are irrelevant here, and must not stop a healthy member.
             return None
         if announce.cluster_uuid and not self.membership.version:
             self.check_own_disk(announce.known_disks)
@@ -281,7 +292,7 @@ class Peers:
         )
 
     def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
-        """Returns False, and tells people, if a peer and this node belong to different clusters."""
+        """Return True unless the peer `name` belongs to a different cluster, in which case log an error and return False."""
         peer, own = self.known[name], self.disk.identity.cluster_uuid
         if not own or cluster_uuid in (b"", own):
             return True
@@ -296,8 +307,10 @@ class Peers:
 
     def check_own_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
         """
+        Check that `disks` does not list a different disk for this node.
+
         Raises:
-            StartError: A cluster knows this node by another disk.
+            StartError: The cluster has a different disk recorded for this node.
         """
         node_id, disk_id = self.membership.node_id, self.disk.identity.disk_id
         known = dict(disks).get(node_id, b"")
@@ -305,7 +318,10 @@ class Peers:
             raise StartError(_wrong_disk(node_id, known, disk_id))
 
     def knows_this_disk(self, name: str) -> bool:
-        """Whether a peer belongs to this node's cluster and has announced this node's present disk."""
+        """
+        Return True if the peer `name` belongs to this cluster and has announced that it has this node's current disk on
+        record.
+        """
         announce, identity = self.known[name].announce, self.disk.identity
         return (
             announce is not None
@@ -316,14 +332,14 @@ class Peers:
 
     def record_members(self) -> None:
         """
-        Write down what this node has learnt of the members since the cluster formed.
+        Save the membership changes since the cluster formed in the identity file.
 
-        Otherwise a restart before the next snapshot would forget it, and with it votes that a majority may need.
+        Otherwise a restart before the next snapshot would lose them, along with votes that a majority may need.
         """
         identity, membership = self.disk.identity, self.membership
         if membership.version or membership.records.keys() - membership.configured.keys():
             member_list = membership.member_list
-            # The endpoints of members may take turns, see `search`. That is not worth a write.
+            # A member's endpoints may alternate (see `search`), which is not worth a write.
             endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]
             data = cbor.encode((member_list.version, member_list.records, endpoints))
             if data != identity.member_list:
@@ -334,7 +350,7 @@ class Peers:
             self.disk.change(recorded=tuple(sorted(recorded.items())))
 
     def unrecorded_disks(self) -> list[tuple[str, bytes]]:
-        """Disks that this node has seen and the log does not know. The leader records them."""
+        """Return the (name, disk id) pairs that peers have offered but that the leader has not recorded in the log yet."""
         return [
             (name, peer.offered_disk)
             for name, peer in self.known.items()

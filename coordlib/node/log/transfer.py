@@ -1,6 +1,7 @@
-"""Snapshots of a log: saving this node's own, sending one to a follower, receiving one from the leader. Sans-I/O.
+"""
+Saving this node's own snapshots, sending snapshots to followers, and receiving them from the leader.
 
-All three work in pieces, at most a few in each turn, so that no heartbeat has to wait.
+All three work in chunks, at most a few per turn, so that heartbeats are never delayed. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -32,28 +33,28 @@ __all__ = ["SnapshotReceiver", "SnapshotSaver", "SnapshotSenders"]
 
 CHUNKS_IN_FLIGHT_MAX: Final = 4
 SILENCE_MS_MAX: Final = 10_000
-"""A transfer ends when its follower has answered nothing for so long."""
+"""How long a follower may fail to respond before its transfer is aborted."""
 
 RETRY_MS: Final = 20
-"""Wait so long after a chunk did not fit into the queue. It would not fit at once."""
+"""The delay before retrying a chunk that did not fit into the send queue. An immediate retry would fail too."""
 
 HOLE_MS: Final = 200
-"""Send a lost chunk again at most so often. All chunks behind it report the same loss."""
+"""The minimum interval between resends of a lost chunk, since the reply to every later chunk reports the same loss."""
 
 RESEND_MS_MIN: Final = 500  # if the last answer came quickly
 RESEND_MS: Final = 3000
-"""Send all unacknowledged chunks again after so long without progress."""
+"""How long a transfer may go without progress before all unacknowledged chunks are resent."""
 
 SAVING_PACE: Final = 4
-"""A snapshot is saved this many times as fast as the log grows, because the log cannot be cut until it is finished."""
+"""How many times faster than the log's growth a snapshot is saved. The log cannot be compacted until it is finished."""
 
-SAVED_CHUNKS_MAX: Final = 16  # in one turn
+SAVED_CHUNKS_MAX: Final = 16  # per turn
 
 _NEVER: Final = 1 << 62
 
 
 class SnapshotSaver:
-    """Saves this member's state on its own disk."""
+    """Writes a snapshot of this member's state to its own disk, a few chunks at a time."""
 
     def __init__(self, out: Effects, chunk_size_bytes: int) -> None:
         self._out = out
@@ -72,7 +73,7 @@ class SnapshotSaver:
             self._due_bytes += SAVING_PACE * sum([len(entry.data) for entry in entries])
 
     def step(self) -> None:
-        """Write the next piece, or several if the log grows quickly. After the last one, finish the snapshot."""
+        """Write the next chunk, or several if the log is growing quickly, and finish the snapshot after the last chunk."""
         assert self.source is not None
         for _ in range(SAVED_CHUNKS_MAX):
             data = self.source.next(self._chunk_size_bytes)
@@ -101,24 +102,25 @@ class _Transfer:
 
     def __init__(self, now: int) -> None:
         self.meta: SnapshotMeta | None = None  # known once the first chunk was read
-        self.size = 1  # of the snapshot, known then as well
+        self.size = 1  # the snapshot's size, also known after the first chunk
         self.offset = 0
         self.acked = 0
-        self.lacks = 0  # the follower has all of the snapshot, and needs the events from this position on
-        self.events_sent = 0  # those from this position on were sent last
-        self.retry_ms = 0  # send nothing before; 0: send now
+        # The follower has the whole snapshot, and needs the events from this position onwards.
+        self.lacks = 0
+        self.events_sent = 0  # the position of the events that were sent last
+        self.retry_ms = 0  # send nothing before this time; 0 means send now
         self.last_heard_ms = now
-        self.progress_ms = now  # last time that it got on, or went back
-        self.patience_ms = RESEND_MS  # without progress for so long, it goes back
+        self.progress_ms = now  # when the transfer last advanced or was rewound
+        self.patience_ms = RESEND_MS  # rewind after this long without progress
 
     def note_progress(self, now: int) -> None:
-        """On a fast connection, a lost message is noticed sooner."""
+        """Record progress, and adapt the resend timeout so that a lost message is detected sooner on a fast connection."""
         self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
         self.progress_ms = now
 
 
 class SnapshotSenders:
-    """The leader's transfers, one for each follower that needs one."""
+    """Sends snapshots from the leader, with one transfer for each follower that needs a snapshot."""
 
     def __init__(self, raft: RawNode, out: Effects, chunk_size_bytes: int) -> None:
         self._raft = raft
@@ -132,7 +134,7 @@ class SnapshotSenders:
         self._out.say(logging.INFO, "snapshot.send", text, peer=follower)
 
     def stop(self, follower: str) -> None:
-        """Give up a transfer, if there is one."""
+        """Abort the transfer to `follower`, if there is one, and report the failure to the Raft core."""
         if self._end(follower):
             self._raft.report_snapshot(follower, SnapshotStatus(0, False))
 
@@ -147,7 +149,7 @@ class SnapshotSenders:
         return True
 
     def chunk_sent(self, follower: str, chunk: SnapshotChunk) -> None:
-        """Note what the first chunk tells about the snapshot."""
+        """Record the snapshot's metadata and size from a chunk that has been sent to `follower`."""
         transfer = self.transfers.get(follower)
         if transfer is not None:
             transfer.meta = chunk.meta
@@ -187,7 +189,7 @@ class SnapshotSenders:
         transfer.progress_ms = now
 
     def step(self, now: int) -> None:
-        """Have the next chunks read and sent."""
+        """Emit the effects that read and send the next chunks of each transfer, and abort transfers that have timed out."""
         size = self._chunk_size_bytes
         for follower, transfer in list(self.transfers.items()):
             if now - transfer.last_heard_ms > SILENCE_MS_MAX:
@@ -200,21 +202,21 @@ class SnapshotSenders:
                 self._go_back(transfer, now)
             transfer.retry_ms = 0
             if transfer.lacks:
-                # One message at a time: only the answer tells how far it went.
+                # Send one message at a time, because only the answer shows how many events it contained.
                 if transfer.events_sent != transfer.lacks:
                     transfer.events_sent = transfer.lacks
                     assert transfer.meta is not None
                     where = transfer.meta.index, transfer.lacks
                     self._out.disk.append(SendEvents(follower, self._raft.term, *where, size))
                 continue
-            # The first chunk goes alone: it tells the size.
+            # The first chunk is sent alone, because it reveals the size.
             window = size * (1 if transfer.meta is None else CHUNKS_IN_FLIGHT_MAX)
             while transfer.offset < transfer.size and transfer.offset - transfer.acked < window:
                 self._out.disk.append(SendChunk(follower, self._raft.term, transfer.offset, size))
                 transfer.offset += size
 
     def chunk_failed(self, follower: str, now: int) -> None:
-        """A chunk did not fit into the queue, or there is no connection: soon go back to the last acknowledgement."""
+        """Rewind a transfer to its last acknowledged offset and retry shortly, because a chunk could not be sent."""
         transfer = self.transfers.get(follower)
         if transfer is not None:
             transfer.offset = transfer.acked
@@ -234,10 +236,11 @@ class SnapshotSenders:
 
 class SnapshotReceiver:
     """
-    A follower's side of a transfer: each chunk goes to the disk and into a new state at the same time.
+    Receives a snapshot on a follower, writing each chunk to disk and loading it into a new state at the same time.
 
-    The new state replaces the old one only when the file is durable *and* the core accepts the snapshot. Before that come the
-    events that the new state has and this member lacks: a member that counts has all of them.
+    The new state replaces the old one only when the file is durable *and* the core accepts the snapshot. Before that,
+    the follower fetches any events of the new state that it lacks, so that every member that counts towards a quorum
+    has all events.
     """
 
     def __init__(
@@ -262,12 +265,16 @@ class SnapshotReceiver:
         self._sink: SnapshotSink | None = None
 
     def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
-        """Take a chunk. The answer names the offset that is wanted next."""
+        """
+        Process a snapshot chunk. Return an acknowledgement with the next offset wanted, or None if the reply is
+        deferred.
+        """
         disk = self._out.disk
         if chunk.term < self._raft.term:
             return _ack(chunk, 0, is_refused=True)
         if chunk.meta.index <= self._raft.commit_index:
-            # This node has everything in it. A refusal would let the leader begin anew for ever.
+            # This node already has everything in the snapshot. A refusal would make the leader restart the transfer for
+            # ever.
             self._abort()
             return _ack(chunk, chunk.size)
         if self._is_finishing:
@@ -281,7 +288,7 @@ class SnapshotReceiver:
             disk.append(BeginSnapshot(RECEIVED, chunk.meta))
         self._term = chunk.term
         if chunk.offset != self._offset:
-            return self._progress()  # a chunk was lost, or came twice
+            return self._progress()  # a chunk was lost or duplicated
         assert self._sink is not None
         try:
             self._sink.feed(chunk.data)
@@ -295,9 +302,9 @@ class SnapshotReceiver:
         return self._progress()
 
     def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
-        """Take events that the snapshot needs."""
+        """Store a chunk of the events that the incoming snapshot needs, and return the acknowledgement to send, if any."""
         if self._meta is None or (sender, chunk.index) != (self._sender, self._meta.index):
-            return SnapshotAck(chunk.term, chunk.index, 0, False)  # begin anew
+            return SnapshotAck(chunk.term, chunk.index, 0, False)  # restart the transfer
         if self._is_finishing:
             return None
         if chunk.position == self._first_lacking:
@@ -306,14 +313,19 @@ class SnapshotReceiver:
 
     @property
     def _first_lacking(self) -> int:
-        """The first event that the new state has and this member lacks. 0: none."""
+        """The position of the first event that the new state needs and this member lacks, or 0 if none is missing."""
         assert self._sink is not None
         first, next = self._sink.events()
         position = max(first, self._events.next)
         return position if position < next else 0
 
     def _progress(self) -> SnapshotAck | None:
-        """Say what is wanted next. If that is nothing, finish the file: the answer follows when it is durable."""
+        """
+        Return an acknowledgement that requests the next missing data.
+
+        If nothing is missing, finish the file and return None. The acknowledgement is then sent once the file is
+        durable.
+        """
         assert self._meta is not None
         if self._offset < self._size:
             return SnapshotAck(self._term, self._meta.index, self._offset, False)
@@ -324,15 +336,15 @@ class SnapshotReceiver:
         return None
 
     def stored(self, meta: SnapshotMeta) -> None:
-        """The file is durable: offer the snapshot to the core, and acknowledge all of it."""
+        """Offer a received snapshot to the Raft core and acknowledge it in full, now that its file is durable."""
         if not self._is_finishing:
-            return  # what it holds has come by other ways meanwhile
+            return  # its contents have arrived by other means in the meantime
         self._is_finishing = False
         self._raft.step(self._sender, InstallSnapshot(self._term, meta))
         self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, False))
 
     def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
-        """The core has accepted the snapshot: return the new state."""
+        """Return the state built from the received snapshot, which the Raft core has accepted, and reset the receiver."""
         sink = self._sink
         assert sink is not None and self._meta is not None and self._meta.index == meta.index
         self._forget()

@@ -1,6 +1,7 @@
 """
-A member: a server for clients, with no application in it.
+A member, which is a server for clients and runs no application code.
 
-Begin with `kernel`: one whole member without I/O. `requests` checks each request, appends it to the log, and answers it.
-`group` applies the log, and `local_queries` answers watches. `driver` is the member's thread, with the `disk`.
+Start reading at `kernel`, which is a complete member without I/O. `requests` checks each request, appends it to the
+log, and answers it. `group` applies the log, and `local_queries` answers watches. `driver` is the member's thread, and
+`disk` performs its snapshot I/O.
 """

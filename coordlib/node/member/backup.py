@@ -1,10 +1,11 @@
 """
-The leader's side of a backup: it hands out its state in pieces, one for each request. Sans-I/O.
+The leader's side of a backup, which serves the state in pieces, one per request. This module performs no I/O.
 
-A backup begins like a linearizable read, so it has every write that had ended before. The replicated state and its events
-are those of one log index. Eventual maps have no such moment: each key is at least as new as it was here at the beginning.
+A backup starts like a linearizable read, so it contains every write that completed before it. The replicated state and
+its events correspond to a single log index. Eventual maps have no such point in time, but each key is at least as
+recent as it was on this member when the backup started.
 
-Disk: backup files hold the pieces as they are. See docs/internals/formats-disk.md.
+Disk: backup files store the pieces unchanged. See docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations
@@ -26,22 +27,26 @@ from coordlib.wire.messages import Piece
 __all__ = ["Backups"]
 
 OPEN_MAX: Final = 4
-"""Backups at a time. Each keeps old values in memory. One more ends the one that has been idle for longest."""
+"""
+The maximum number of concurrent backups, each of which keeps old values in memory.
+
+At the limit, a new backup aborts the one that has been idle the longest.
+"""
 
 IDLE_MS_MAX: Final = 30_000
-EVENTS_MAX: Final = 4096  # in one piece
+EVENTS_MAX: Final = 4096  # per piece
 
 
 @dataclass(slots=True)
 class _Backup:
     pieces: Generator[bytes, None, None]
     used_ms: int
-    number: int = -1  # of the last piece, which is kept: its reply may be lost
+    number: int = -1  # the number of the last piece, which is kept in case its reply is lost
     last: bytes = b""
 
 
 class Backups:
-    """The backups that this leader is handing out."""
+    """The backups that this leader is currently serving."""
 
     def __init__(self, events: EventSource, replica: Replica, piece_size_bytes: int) -> None:
         self._events = events
@@ -52,22 +57,24 @@ class Backups:
 
     def piece(self, group: ConsensusGroup, cluster_uuid: bytes, number: int, name: str, now: int) -> Reply:
         """
-        Reply: name of the backup, its piece with this number (empty after the last one). An empty name begins a backup.
+        Return the backup's name and its piece `number`, which is empty after the last piece.
+
+        Pass an empty `name` to start a new backup.
 
         Raises:
-            ConditionFailed: This leader does not have the backup any more. Begin another one.
-            EventDamaged: No backup can be made until the event is repaired.
+            ConditionFailed: This leader no longer has the backup. Start a new one.
+            EventDamaged: No backup can be made until the event has been repaired.
         """
         if not name:
             if len(self._open) >= OPEN_MAX:
                 self._open.pop(min(self._open, key=lambda other: self._open[other].used_ms)).pieces.close()
             self._begun += 1
-            name = f"{group.log.term}.{self._begun}"  # no other leader gives this name
+            name = f"{group.log.term}.{self._begun}"  # unique across leaders
             self._open[name] = _Backup(self._pieces(group, cluster_uuid), now)
         backup = self._open.get(name)
         if backup is None or number not in (backup.number, backup.number + 1):
             raise ConditionFailed(
-                "the leader has changed, or has given the backup up. No backup was made; try again"
+                "the leader has changed, or has abandoned the backup. No backup was made; try again"
             )
         if number > backup.number:
             del self._open[name]  # after an error, the generator would look complete
@@ -99,7 +106,7 @@ class Backups:
             yield encode((Piece.EVENTUAL.value, rows))
 
     def close(self, now: int | None = None) -> None:
-        """Give up the backups that are idle at this time, or all."""
+        """Abort the backups that have been idle for too long at time `now`, or all backups if `now` is None."""
         for name, backup in list(self._open.items()):
             if now is None or now - backup.used_ms > IDLE_MS_MAX:
                 self._open.pop(name).pieces.close()

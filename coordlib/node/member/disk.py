@@ -1,4 +1,4 @@
-"""Carries out the disk effects of a log: writes, reads and sends snapshots, and drops old entries."""
+"""Carries out a log's disk effects, which write, read and send snapshots, and drop old entries."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = ["DiskAgent"]
 
 READ_SIZE_BYTES: Final = 256 * 1024
 EVENTS_MAX: Final = 4096
-"""In one message to a peer."""
+"""The maximum number of events in one message to a peer."""
 
 
 class DiskAgent:
@@ -37,15 +37,16 @@ class DiskAgent:
         self._readers: dict[str, SnapshotReader] = {}
         self.write_counts = [
             0
-        ] * 13  # writes of the log that took less than 1, 2, 4, ... 2048 ms, and longer ones
-        self.writes_ms = 0  # all of them together
+            # A histogram of log writes that took less than 1, 2, 4, ... 2048 ms, with a final bucket for longer writes.
+        ] * 13
+        self.writes_ms = 0  # the total duration of all writes
 
     def count_write(self, duration_ms: int) -> None:
         self.write_counts[min(duration_ms.bit_length(), len(self.write_counts) - 1)] += 1
         self.writes_ms += duration_ms
 
     def read_snapshot(self) -> Iterator[bytes]:
-        """Yield the payload of the newest snapshot in pieces; nothing if there is no snapshot."""
+        """Yield the payload of the newest snapshot in pieces, or nothing if there is no snapshot."""
         reader = self._storage.open_snapshot(self._group)
         if reader is None:
             return
@@ -60,10 +61,10 @@ class DiskAgent:
 
     def carry_out(self, effects: Sequence[DiskEffect], log: ReplicatedLog, links: Links, now: int) -> None:
         """
-        Carry them out in order, and report to the log.
+        Carry out `effects` in order, and report the results to `log`.
 
         Raises:
-            StorageFailed: The node must stop.
+            StorageFailed: A disk operation failed, and the node must stop.
         """
         for effect in effects:
             if isinstance(effect, WriteSnapshot):
@@ -93,7 +94,7 @@ class DiskAgent:
 
     def _send_chunk(self, effect: SendChunk, log: ReplicatedLog, links: Links, now: int) -> None:
         if effect.offset == 0:
-            # The first chunk chooses the snapshot. The transfer keeps it, even if there is a newer one.
+            # The first chunk selects the snapshot. The transfer keeps using it even if a newer snapshot appears.
             self._close_reader(effect.peer)
             newest = self._storage.open_snapshot(self._group)
             if newest is not None:
@@ -115,7 +116,7 @@ class DiskAgent:
         try:
             found = events.read(effect.position, EVENTS_MAX, effect.size)
         except StorageCorrupt:
-            log.chunk_failed(effect.peer, now)  # the `Scrubber` repairs the file meanwhile
+            log.chunk_failed(effect.peer, now)  # the `Scrubber` repairs the file in the meantime
             return
         chunk = EventsChunk(effect.term, effect.index, effect.position, tuple(found))
         if not links.send(effect.peer, [(self._group, chunk)], is_bulk=True):

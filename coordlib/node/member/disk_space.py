@@ -1,9 +1,10 @@
 """
-Refuses appends before events fill a disk, and frees the files of dropped events early when it is nearly full. Sans-I/O.
+Refuses appends before events fill a disk, and frees the files of dropped events early when the disk is nearly full.
 
-Each member keeps a reserve free, in which its log and its snapshots can grow. So all other commands still work when appends
-are refused, and so does the snapshot that retention needs. The rest is *room* for events. Each member reports it to the
-leader. It is not replicated: the leader refuses an append before it is in the log, and never when it is applied.
+Each member keeps a reserve of free space in which its log and snapshots can grow. As a result, all other commands still
+work while appends are refused, and so does the snapshot that retention needs. The remaining space is *room* for events,
+which each member reports to the leader. Room is not replicated, so the leader refuses an append before it enters the
+log, never when it is applied. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -23,10 +24,14 @@ from coordlib.storage.base import EventStorage
 __all__ = ["DiskSpace"]
 
 RESERVE_BYTES: Final = 32 << 20
-"""Of each shard, beside twice its state: two more segments of the log."""
+"""The space reserved for each shard in addition to twice the size of its state. It holds two more log segments."""
 
 LOW_BYTES: Final = 32 << 20
-"""With less room, a member warns, frees files early, and keeps little of its log. The largest append is much smaller."""
+"""
+The amount of room below which a member logs warnings, frees files early and retains less of its log.
+
+The largest possible append is much smaller than this.
+"""
 
 MEASURE_EVERY_BYTES: Final = 1 << 20
 WARNING_EVERY_MS: Final = 600_000
@@ -34,10 +39,10 @@ WARNING_EVERY_MS: Final = 600_000
 
 class DiskSpace:
     """
-    See the module's docstring.
+    Tracks the room for events on each member's disk, and refuses appends that would not fit.
 
     Args:
-        can_reach: Whether a peer is connected. The disks of the others do not count.
+        can_reach: Returns True if a peer is connected. The disks of disconnected peers are ignored.
     """
 
     def __init__(
@@ -47,28 +52,28 @@ class DiskSpace:
         self._events = events
         self._out = out
         self._can_reach = can_reach
-        self._shards = place_of(out.group)[1]  # they share the disk
+        self._shards = place_of(out.group)[1]  # the shards share the disk
         self._state_bytes = 0
         self._admitted = 0  # bytes of all events that this member has admitted
         self._limits: dict[str, int] = {}  # by member: how far `_admitted` may grow
-        self._unchecked_until = 0  # up to here, it may grow without a new look at the disks
+        self._unchecked_until = 0  # `_admitted` may grow to this value before the disks are checked again
         self._next_warning_ms = 0
         self.is_low = False
 
     def measure(self) -> int:
-        """Return the room on this member's disk. An event takes twice its size while it is in the log, too."""
+        """Return the room for events on this member's disk, allowing for each event being stored in the log as well."""
         spare = self._events.free_bytes // self._shards - RESERVE_BYTES - 2 * self._state_bytes
         room_bytes = max(0, spare // 2)
         self.reported(self._node_id, room_bytes)
         return room_bytes
 
     def reported(self, name: str, room_bytes: int) -> None:
-        """A member has this much room now."""
+        """Record that the member `name` currently has `room_bytes` of room for events."""
         self._limits[name] = self._admitted + room_bytes
         self._unchecked_until = 0
 
     def _fullest(self) -> tuple[int, str]:
-        """The lowest limit, and its member."""
+        """Return the lowest limit among the reachable members, and the name of the member that has it."""
         return min(
             (limit, name)
             for name, limit in self._limits.items()
@@ -77,10 +82,10 @@ class DiskSpace:
 
     def admit(self, size_bytes: int) -> None:
         """
-        Count new events against the room of all members.
+        Charge `size_bytes` of new events against the room on every member's disk.
 
         Raises:
-            QuotaExceeded: One of them has no room.
+            QuotaExceeded: A member does not have enough room.
         """
         wanted = self._admitted + size_bytes
         if wanted > self._unchecked_until:
@@ -88,8 +93,8 @@ class DiskSpace:
             limit, name = self._fullest()
             if wanted > limit:
                 raise QuotaExceeded(
-                    f"the disk of member {name!r} has no room for more events. Nothing was changed; reads and other "
-                    f"writes still work. To go on, {DISK_REMEDY}",
+                    f"the disk of member {name!r} has no room for more events. Nothing was changed; reads "
+                    f"and other writes still work. To continue, {DISK_REMEDY}",
                     limit="disk",
                     maximum=max(0, limit - self._admitted),
                     wanted=size_bytes,
@@ -98,7 +103,11 @@ class DiskSpace:
         self._admitted = wanted
 
     def tick(self, group: ConsensusGroup, now: int) -> None:
-        """Once a second: if room is low, let retention work without the appends and the snapshots that usually drive it."""
+        """
+        Measure the free space, and run event retention if room is low. This is called once a second.
+
+        Retention is normally driven by appends and snapshots, which may stop when the disk is nearly full.
+        """
         events, streams, counters = self._events, group.machine.kind(Streams), group.machine.counters
         self._state_bytes = counters["state_bytes"] + counters["history_bytes"]
         self.is_low = self.measure() < LOW_BYTES

@@ -1,11 +1,13 @@
 """
-Which member should lead: priorities, members that stall, shards, and transfers that an operator asks for. Sans-I/O.
+Decides which member should lead, based on priorities, stalls, shards and transfers requested by an operator.
 
-Raft elects any member with a complete log. That leader then hands over to a better member (Thesis §3.10). So nothing here
-affects safety, and a cluster has a leader as long as it has a quorum.
+Raft elects any member with a complete log, and that leader then hands over to a better member (Thesis §3.10). Nothing
+in this module therefore affects safety, and a cluster has a leader as long as it has a quorum. This module performs no
+I/O.
 
-One thread writes the log, applies it, and sends heartbeats. If the disk or an entry blocks it, the heartbeats end, and the
-others elect a new leader. Shorter stalls let heartbeats through: then the member calls itself unfit, and hands over.
+A single thread writes the log, applies it, and sends heartbeats. If the disk or an entry blocks that thread, the
+heartbeats stop and the other members elect a new leader. After shorter stalls, which let the heartbeats through, the
+member declares itself unfit and hands over.
 """
 
 from __future__ import annotations
@@ -26,20 +28,22 @@ __all__ = ["Leadership", "succession"]
 
 STALLS_MAX: Final = 3
 STALLS_MS: Final = 30_000
-"""A member is unfit while it has had `STALLS_MAX` stalls within this time. A single one is no reason for an election."""
+"""The period within which `STALLS_MAX` stalls make a member unfit. A single stall does not justify an election."""
 
 RETRY_MS: Final = 10_000
-"""A leader waits so long before it tries the same successor again. Writes wait during each attempt."""
+"""How long a leader waits before it tries the same successor again. Writes are blocked during each attempt."""
 
 
 def succession(voters: Iterable[str], shard: int, shards: int) -> list[str]:
     """
-    The voters in the order in which they should lead a shard.
+    Return the voters in the order in which they should lead `shard`.
 
-    The shards are dealt to the voters like cards. The deal then goes on with the shards of a missing voter. So the shares
-    differ by one at most, also without any one voter, and a failure moves no other leader.
+    The shards are dealt to the voters like cards, and the deal then continues with the shards of a missing voter. The
+    voters' shares therefore differ by at most one, even when any single voter is missing, and a failure moves no other
+    leader.
 
-    Invariant: the order does not depend on who is reachable. Members may disagree on that, and would hand over in a circle.
+    Invariant: the order does not depend on which members are reachable. Members may disagree about that, and would then
+    hand over in a circle.
     """
     names = sorted(voters)
     turn, place = divmod(shard, len(names))
@@ -53,10 +57,10 @@ def _rotated(names: list[str], steps: int) -> list[str]:
 
 class Leadership:
     """
-    See the module's docstring.
+    Judges this member's fitness to lead, and transfers the leadership when another member is better suited.
 
     Args:
-        is_staying: Whether another member is connected, and is not being removed.
+        is_staying: Returns True if another member is connected and is not being removed.
     """
 
     def __init__(
@@ -67,25 +71,29 @@ class Leadership:
         self._stall_ms = timing.election_ms_min
         self._out = out
         self._shard, self._shards = place_of(out.group)
-        self._stalls: list[int] = []  # when the latest ones ended
+        self._stalls: list[int] = []  # the end times of the latest stalls
         self._retry_ms: dict[str, int] = {}  # by successor
-        self._committed = 0  # at the last review. A successor must have this much
+        self._committed = 0  # The commit index at the last review, which a successor must have reached.
 
     def election_timeouts(self, draw: Callable[[int, int], int]) -> Callable[[int, int], int]:
         """
-        Let a member with priority 0 wait until all others have had two elections.
+        Return a function that draws election timeouts, so that a member with priority 0 lets two elections pass first.
 
-        It must campaign in the end: it may be the only living member that has all committed entries.
+        Such a member must campaign eventually, because it may be the only surviving member that has all committed
+        entries.
         """
         return draw if self._profiles.own.priority else lambda low, high: 2 * high + draw(low, high)
 
     def was_late(self, late_ms: int, now: int) -> None:
-        """Note that the node thread was blocked, or did not run."""
+        """Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if it is long enough."""
         if late_ms >= self._stall_ms:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
 
     def review(self, raft: Consensus, now: int) -> None:
-        """Once a second: judge this member's fitness. If it leads, and a better member has caught up, hand over."""
+        """
+        Reassess this member's fitness, and hand over the leadership if a better member has caught up. Called once a
+        second.
+        """
         profiles = self._profiles
         is_fit = len(self._stalls) < STALLS_MAX or now - self._stalls[0] > STALLS_MS
         if profiles.own.is_fit and not is_fit:
@@ -104,23 +112,25 @@ class Leadership:
         self._committed = raft.commit_index
 
     def leave(self, raft: Consensus) -> None:
-        """This member is closing, or being removed. If it leads, hand over to the best successor."""
+        """Hand over any leadership to the best successor, because this member is closing or being removed."""
         if not raft.is_transferring and (successors := self._successors(raft)):
             self._begin(raft, successors[0], "this member is leaving")
 
     def transfer(self, raft: Consensus, term: int, target: str) -> Reply:
         """
-        Begin to hand over to `target`, or to the best successor if it is "". Does nothing unless this is `term`.
+        Start transferring the leadership to `target`, or to the best successor if `target` is empty.
 
-        Reply: term, leader, is a transfer under way.
+        Nothing happens unless the current term is `term`. Return the term, the leader, and whether a transfer is in
+        progress.
 
         Raises:
-            ConditionFailed: The target cannot lead now, or would hand the leadership back.
+            ConditionFailed: The target cannot lead at the moment, or would hand the leadership back.
         """
         if self._shards > 1:
             raise ConditionFailed(
-                "a cluster with shards spreads its leaders by itself, and would undo a transfer. Nothing was changed. "
-                "Close a member to let it hand over all its shards, or start it with priority=0"
+                "a cluster with shards spreads its leaders automatically, and would undo a transfer. "
+                "Nothing was changed. Close a member to let it hand over all its shards, or start it "
+                "with priority=0"
             )
         if term == raft.term and target != raft.node_id:
             profiles, successors = self._profiles, self._successors(raft)
@@ -139,7 +149,7 @@ class Leadership:
         return raft.term, raft.node_id, raft.is_transferring
 
     def _successors(self, raft: Consensus) -> list[str]:
-        """The other voters that could take over from this leader at once, the best one first."""
+        """Return the other voters that could take over from this leader immediately, best first."""
         ranks = {
             name: (self._rank(raft, name), last_index)
             for name, last_index in raft.successors(self._committed).items()
@@ -148,7 +158,10 @@ class Leadership:
         return sorted(ranks, key=ranks.__getitem__, reverse=True)
 
     def _rank(self, raft: Consensus, name: str) -> tuple[tuple[bool, bool, int], int]:
-        """A member with a higher rank is the better leader. Between equal profiles, the shard's `succession` decides."""
+        """
+        Return a sort key that is higher for better leaders. Ties between profiles are broken by the shard's
+        `succession`.
+        """
         profile = self._profiles.own if name == raft.node_id else self._profiles.of(name)
         if self._shards == 1 or not raft.voters:
             return rank(profile), 0

@@ -1,13 +1,14 @@
 """
-Local queries: one member answers them from its own state, whether it leads or not. Sans-I/O.
+Local queries, which any member answers from its own state, whether or not it is the leader.
 
-A local query names the log index that must be applied first. If it can wait (`Query.waits_while`), the answer comes when
-there is something new, and after `WAIT_MS` in any case: a long poll. So a watch is a chain of queries, each from the revision
-where the last one ended. A member keeps nothing of it but the present query. While that waits, its cursor moves
-on with the log (`Context.quiet`): a watch of a quiet key does not fall behind the history of a busy map.
+A local query specifies a log index that must be applied first. A query that can wait (`Query.waits_while`) is a long
+poll: it is answered when something changes, or after `WAIT_MS` at the latest. A watch is a chain of such queries, each
+starting from the revision at which the previous one ended, and a member stores only the current query. While that query
+waits, its cursor advances with the log (`Context.quiet`), so that a watch on a quiet key does not fall behind the
+history of a busy map.
 
-This is the member's side; `node.client.local_queries` is the other. Each coalesces equal queries: a thousand tasks that
-watch one key cost one query and one answer.
+This is the member's side, which performs no I/O; the client's side is `node.client.local_queries`. Both sides coalesce
+identical queries, so a thousand tasks that watch one key cost one query and one answer.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ __all__ = ["LocalService"]
 
 
 class _Waiting:
-    """A query that waits at a member, and its askers with the numbers that they gave it."""
+    """A local query that is waiting on this member, with the route and query number of each client that sent it."""
 
     __slots__ = ("askers", "question", "topics", "until_ms")
 
@@ -44,12 +45,13 @@ class LocalService:
     """
     Answers local queries from this member's state.
 
-    It answers every query within `WAIT_MS`. So it soon forgets those of a client that is gone.
+    Every query is answered within `WAIT_MS`, so the queries of a disconnected client are soon forgotten.
 
     Attributes:
-        replies: By route. The sender removes them. One without a body says that this member cannot tell: it has not
-            applied the index that the query names, knows no leader who could have news, or is repairing an event.
-        timer: For `tick`.
+        replies: The replies to send, by route. The sender removes them. An empty body means that this member cannot
+            answer, because it has not applied the required index, has no leader to receive changes from, or is
+            repairing an event.
+        timer: Fires when `tick` should be called.
     """
 
     def __init__(self, tuning: Tuning, log: OrderedLog, machine: Machine) -> None:
@@ -60,20 +62,21 @@ class LocalService:
         self._machine = machine
         self._waiting: dict[tuple[int, bytes], _Waiting] = {}  # oldest first
         self._by_topic: dict[object, dict[_Waiting, Keys]] = {}
-        self._settled = BEGINNING  # Invariant: no query that waits for its topics had news up to here
+        # Invariant: nothing up to this point affects a query that is waiting for its topics.
+        self._settled = BEGINNING
         self._askers_count = 0
         self._asked_until_ms = 0
 
     def ask(self, source: bytes, query: LocalQuery, now: int) -> None:
-        """Take a query. It is answered now or later."""
-        # An index that is applied makes no difference any more, so more queries are equal without it.
+        """Answer a local query immediately if possible, or hold it until something changes or it times out."""
+        # An index that is already applied no longer matters, and dropping it lets more queries be coalesced.
         question = (0 if self._has_applied(query.applied_index) else query.applied_index, query.body)
         waiting = self._waiting.get(question)
         if waiting is None:
             reply = self._answer(question, BEGINNING)
             if reply is None and self._askers_count >= self._waits_max:
                 reply = commands.encode_error(
-                    Overloaded("too many local queries wait here; back off and retry")
+                    Overloaded("too many local queries are waiting on this member; back off and retry")
                 )
             if reply is not None:
                 self._reply(source, query.number, reply)
@@ -91,16 +94,16 @@ class LocalService:
         return self._log.term > 0 and self._machine.applied_index >= index
 
     def _quiet(self, waiting: _Waiting) -> MachineProgress:
-        """Up to where a query is known to have had no news."""
+        """Return the point in the log up to which no change is known to affect the waiting query."""
         return BEGINNING if None in waiting.topics else self._settled
 
     def _answer(self, question: tuple[int, bytes], quiet: MachineProgress) -> bytes | None:
-        """The reply; None if it has to wait."""
+        """Return the reply to a query, or None if the query has to wait."""
         index, body = question
         return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None
 
     def _file(self, waiting: _Waiting) -> None:
-        """Note which news the query waits for."""
+        """Index a waiting query under the topics whose changes could answer it."""
         index, body = waiting.question
         waiting.topics = self._machine.topics(body) if self._has_applied(index) else {None: None}
         if self._machine.news is None:
@@ -116,7 +119,7 @@ class LocalService:
                 del self._by_topic[topic]
 
     def settle(self, *, is_restored: bool = False) -> None:
-        """Entries were applied, or a snapshot has replaced the state: answer the queries that need not wait any more."""
+        """Answer the queries that no longer need to wait, after entries were applied or a snapshot replaced the state."""
         if not self._waiting:
             self._machine.news = None
             return
@@ -136,9 +139,10 @@ class LocalService:
 
     def _concerned(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
         """
-        The queries that may have an answer now.
+        Yield the waiting queries that may be affected by the changes in `news`.
 
-        Thousands may wait for other keys of a busy map, so it takes less than a microsecond to see that of one.
+        Thousands of queries may be waiting for other keys of a busy map, so ruling one out takes less than a
+        microsecond.
         """
         for topic, changed in news.items():
             waiting = self._by_topic.get(topic)
@@ -157,7 +161,7 @@ class LocalService:
                             yield each
 
     def tick(self, now: int) -> None:
-        """Answer the queries that have waited long enough."""
+        """Answer the queries whose long poll has timed out."""
         for waiting in list(takewhile(lambda each: each.until_ms <= now, self._waiting.values())):
             index, body = waiting.question
             can_tell = self._log.leader and self._has_applied(index)

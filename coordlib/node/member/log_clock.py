@@ -1,10 +1,11 @@
 """
-The leader's source of the cluster's two times. Sans-I/O. See docs/guide/how-it-works.md.
+The leader's source of the cluster's two kinds of time (see docs/guide/how-it-works.md). This module performs no I/O.
 
-*Elapsed time* measures durations. Each entry carries it, and only monotonic clocks advance it. The *date* is elapsed time
-plus a replicated offset, which follows the wall clocks of a quorum.
+*Elapsed time* measures durations. Each entry carries it, and only monotonic clocks advance it. The *date* is the
+elapsed time plus a replicated offset, which follows the wall clocks of a quorum.
 
-Invariant: between two entries, no more time elapses than a monotonic clock has measured between them. So nothing ends early.
+Invariant: the elapsed time between two entries never exceeds what a monotonic clock measured between them, so nothing
+expires early.
 """
 
 from __future__ import annotations
@@ -16,7 +17,11 @@ __all__ = ["LogClock", "logging_interval_ms"]
 
 BEHIND_MS_MAX: Final = 100
 AHEAD_MS_MAX: Final = 2000
-"""The date is corrected beyond these errors. They differ because a report that is delayed makes the date seem ahead."""
+"""
+How far the date may run ahead before it is corrected.
+
+This is larger than `BEHIND_MS_MAX`, because a delayed report makes the date appear to be ahead.
+"""
 
 INTERVAL_MS_MIN: Final = 500
 INTERVAL_MS_MAX: Final = 60_000
@@ -24,15 +29,20 @@ INTERVAL_MS_MAX: Final = 60_000
 
 def logging_interval_ms(left_ms: int) -> int:
     """
-    How long the log may stay without an entry, if the next thing is due in `left_ms`.
+    Return how long the log may remain without a new entry when the next deadline is `left_ms` away.
 
-    A restart of all members loses the time since the last entry. This keeps the loss small beside the time that is left.
+    Restarting all members loses the time since the last entry. This interval keeps that loss small compared with the
+    time remaining.
     """
     return max(INTERVAL_MS_MIN, min(left_ms // 1000, INTERVAL_MS_MAX))
 
 
 class LogClock:
-    """Each leadership has a new one. `now_ms` is the leader's monotonic clock."""
+    """
+    Computes the cluster's elapsed time and date for one term of a leader.
+
+    In all methods, `now_ms` is the leader's monotonic clock.
+    """
 
     __slots__ = ("_offset_ms", "_quorum", "_walls")
 
@@ -43,39 +53,43 @@ class LogClock:
 
     def start(self, logged_ms: int, received_ms: int) -> bool:
         """
-        Go on from the newest command of the log. Returns False if there is none, and the date is not known yet.
+        Resume the elapsed time from the newest command in the log.
 
-        Elapsed time has no meaningful origin. It begins at the date of the first command.
+        Return False if there is no command and the date is not known yet. Elapsed time has no meaningful origin, so it
+        starts at the date of the first command.
 
         Args:
-            logged_ms: The elapsed time of this command. 0: there is none.
-            received_ms: The monotonic clock when it arrived here, or later.
+            logged_ms: The elapsed time of the newest command, or 0 if there is none.
+            received_ms: The monotonic time at which that command arrived here, or a later time.
         """
         if logged_ms:
             self._offset_ms = logged_ms - received_ms
         elif len(self._walls) >= self._quorum:
             walls = sorted(self._walls.values())
-            # Of clocks that agree, the latest one was reported with the least delay.
+            # Among the clocks that agree, the latest one was reported with the least delay.
             self._offset_ms = max([wall for wall in walls if wall <= walls[-self._quorum] + AHEAD_MS_MAX])
         else:
             return False
         return True
 
     def read(self, now_ms: int) -> int:
-        """The elapsed time."""
+        """Return the cluster's elapsed time at the monotonic time `now_ms`."""
         return now_ms + self._offset_ms
 
     def keep_voters(self, voters: Sequence[str]) -> None:
-        """The voters have changed: only their clocks count from now on."""
+        """Update the set of voters, and discard the clock readings of all other members."""
         self._quorum = len(voters) // 2 + 1
         self._walls = {name: offset for name, offset in self._walls.items() if name in voters}
 
     def observe(self, voter: str, wall_ms: int, now_ms: int) -> None:
-        """Note what a voter's wall clock shows about now."""
+        """Record that a voter's wall clock showed `wall_ms` at approximately the monotonic time `now_ms`."""
         self._walls[voter] = wall_ms - now_ms
 
     def corrected(self, date_offset_ms: int) -> int:
-        """The date's offset from elapsed time. It moves only as far as a quorum of the wall clocks agrees."""
+        """
+        Return the corrected offset of the date from elapsed time, moving it only as far as a quorum of wall clocks
+        agrees.
+        """
         if len(self._walls) < self._quorum:
             return date_offset_ms
         offsets = sorted([wall - self._offset_ms for wall in self._walls.values()])

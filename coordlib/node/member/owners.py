@@ -1,10 +1,12 @@
 """
-Ends the sessions of processes that have ended on a member's host, so that their locks need not wait for the TTL. Sans-I/O.
+Expires the sessions of processes that have exited on a member's host, so that their locks are released before the TTL.
 
-Each client tells every member which process owns its session (ClientInfo). A member that finds this very process on its own
-host watches it. When the operating system reports its exit, the member asks the leader to let its sessions expire.
+Each client reports to every member which process owns its session (`ClientInfo`). A member that finds that process on
+its own host watches it. When the operating system reports that the process has exited, the member asks the leader to
+expire its sessions. This module performs no I/O.
 
-Invariant: only the exit of the process ends a session early. A closed connection, or silence, never does.
+Invariant: only the exit of its process makes a session expire early. A closed connection or a lack of messages never
+does.
 """
 
 from __future__ import annotations
@@ -18,28 +20,29 @@ from coordlib.node.common.timers import NEVER, Timer
 __all__ = ["SessionOwners"]
 
 REPORT_AGAIN_MS: Final = 100
-"""A report may be lost, or reach a leader that cannot act on it."""
+"""The interval at which a report is repeated, because it may be lost or reach a leader that cannot act on it."""
 
 
 class SessionOwners:
     """
-    See the module's docstring.
+    Tracks which processes on this host own sessions, so that the sessions can be expired when the processes exit.
 
     Args:
-        watch_process: Whether this process runs on this host now. If so, its end is passed to `process_ended`.
+        watch_process: Returns True if the given process is running on this host. If it is, its exit is later reported
+            to `process_ended`.
 
     Attributes:
-        timer: For `take_due`.
+        timer: Fires when `take_due` should be called.
     """
 
     def __init__(self, watch_process: Callable[[str], bool]) -> None:
         self.timer = Timer()
         self._watch_process = watch_process
         self._sessions: dict[str, list[int]] = {}  # by process
-        self._orphans: list[int] = []  # their processes have ended
+        self._orphans: list[int] = []  # sessions whose processes have exited
 
     def add(self, session: int, process: str, machine: Machine) -> None:
-        """Note the owner of a session of this cluster."""
+        """Record that `process` owns `session`, if that process runs on this host."""
         known = self._sessions.get(process, [])
         if session not in known and self._watch_process(process):
             self._sessions[process] = [*_live(known, machine), session]
@@ -49,14 +52,17 @@ class SessionOwners:
         self.timer.set(now)
 
     def take_due(self, machine: Machine, now: int) -> tuple[int, ...]:
-        """The sessions to report to the leader now. Each is returned again until its end is applied here."""
+        """
+        Return the orphaned sessions to report to the leader. Each is returned repeatedly until its expiry is applied
+        here.
+        """
         self._orphans = _live(self._orphans, machine)
         self.timer.set(now + REPORT_AGAIN_MS if self._orphans else NEVER)
         return tuple(self._orphans)
 
 
 def _live(sessions: Iterable[int], machine: Machine) -> list[int]:
-    # The id of a session is the log index of its opening. This member may not have applied that yet.
+    # A session's id is the log index that opened it, which this member may not have applied yet.
     return [
         session
         for session in sessions

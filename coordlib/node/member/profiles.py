@@ -1,7 +1,8 @@
 """
-What members tell each other about themselves: which commands they know, and how well they can lead. Sans-I/O.
+The profiles that members exchange, which state the commands that each supports and how well suited it is to lead.
 
-Invariant: the leader appends no command that would stop a connected member, or so many known members that no quorum is left.
+Invariant: the leader never appends a command that would stop a connected member, or that would stop enough known
+members to lose the quorum. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -21,42 +22,42 @@ _UNKNOWN: Final = Profile(priority=1, is_fit=True, features=())
 
 
 def rank(profile: Profile) -> tuple[bool, bool, int]:
-    """A member with a higher rank is the better leader."""
+    """Return a sort key for a profile that is higher for members that are better suited to lead."""
     return profile.priority > 0, profile.is_fit, profile.priority
 
 
 class Profiles:
-    """This member's profile, and those of its peers."""
+    """The supported features, priority and fitness to lead of this member and of each of its peers."""
 
     def __init__(self, peers: Peers, out: Effects, priority: int) -> None:
         self.own = peers.profile = Profile(priority, True, tuple(sorted(known_features())))
         self._peers = peers
         self._out = out
         self._heard: dict[str, Profile] = {}
-        self._lacking: dict[str, frozenset[Feature]] = {}  # only of older peers
+        self._lacking: dict[str, frozenset[Feature]] = {}  # only for older peers
 
     def set_fit(self, is_fit: bool) -> None:
-        """Tell all peers if this member's fitness to lead has changed."""
+        """Set this member's fitness to lead, and notify all peers if it has changed."""
         if is_fit != self.own.is_fit:
             self.own = self._peers.profile = self.own._replace(is_fit=is_fit)
             for name in self._peers.known:
                 self.tell(name)
 
     def tell(self, name: str) -> None:
-        """Send this member's profile again."""
+        """Send this member's profile to the peer `name`."""
         self._out.send(name, self.own)
 
     def of(self, name: str) -> Profile:
-        """The profile of a peer. Until it has sent one, it has the default priority."""
+        """Return the profile of the peer `name`, or a default profile if it has not sent one yet."""
         return self._heard.get(name, _UNKNOWN)
 
     def forget(self, name: str) -> None:
-        """A peer is gone for good, or runs in a new process, which may have any version."""
+        """Discard the profile of a peer that has been removed, or has restarted and may now run a different version."""
         self._heard.pop(name, None)
         self._lacking.pop(name, None)
 
     def receive(self, name: str, profile: Profile) -> None:
-        """Take the profile of a peer."""
+        """Store the profile received from the peer `name`."""
         self.forget(name)
         self._heard[name] = profile
         if lacking := frozenset(self.own.features).difference(profile.features):
@@ -64,13 +65,13 @@ class Profiles:
 
     def check_known(self, machine: Machine, command: bytes) -> None:
         """
-        Refuse a valid command that older members cannot apply.
+        Refuse a valid command if older members would be unable to apply it.
 
-        An older member does not count if it is down and no quorum needs it: it may be lost, or being upgraded. Nor does
-        it count if the log has a command already that stops it.
+        An older member is ignored if it is down and not needed for a quorum, since it may be lost or in the middle of
+        an upgrade. It is also ignored if the log already contains a command that stops it.
 
         Raises:
-            UpgradeNeeded: It names the members.
+            UpgradeNeeded: Some members must be upgraded first. The error lists them.
         """
         if not self._lacking:
             return
@@ -96,6 +97,6 @@ class Profiles:
             )
 
     def status(self, name: str) -> dict[str, object]:
-        """What `stats()` shows of a member."""
+        """Return the profile fields that `stats()` shows for the member `name`."""
         profile = self.own if name == self._peers.membership.node_id else self.of(name)
         return {"priority": profile.priority, "is_fit": profile.is_fit, "is_older": name in self._lacking}

@@ -1,15 +1,17 @@
 """
-Changes of members: the leader brings Raft's configuration in line with the member list. Sans-I/O.
+Membership changes, in which the leader brings Raft's configuration in line with the member list.
 
-The list (`machine.members`) says what was asked for. The leader takes one step at a time, each after the last one is
-applied. All that it needs is in the log, so the next leader goes on where this one stops:
+The list (`machine.members`) records what was requested. The leader takes one step at a time, each after the previous
+step has been applied. Everything that it needs is in the log, so a new leader continues where the previous one stopped:
 
-1. A newcomer whose disk is recorded becomes a learner.
-2. When the newcomers have caught up, the old and the new voters decide together (joint consensus).
+1. A new member whose disk is recorded becomes a learner.
+2. When the new members have caught up, the old and the new voters decide together (joint consensus).
 3. The new voters decide alone. A leader that is not among them hands over first.
 
 Invariant: the voters change only through a committed joint configuration.
 Invariant: a member gets its vote only when it has caught up, and a change begins only when most new voters have.
+
+This module performs no I/O.
 
 Source: Thesis §4.3 (joint consensus), §4.2.1 (catching up), §4.2.2 (removing the leader).
 """
@@ -39,15 +41,15 @@ def next_configuration(
     present: Configuration, records: Sequence[MemberRecord], current: Collection[str]
 ) -> Configuration:
     """
-    The next step towards what was asked for; `present` if there is none now.
+    Return the next configuration on the way to the requested membership, or `present` if no step is possible now.
 
     Args:
-        records: Sorted by name.
-        current: The members that answer and have caught up.
+        records: The member records, sorted by name.
+        current: The names of the members that are responding and have caught up.
     """
     if present.outgoing:
         return present._replace(outgoing=())
-    # Members that were added together get their votes together: two voters survive no failure.
+    # Members that were added together get their votes together, because two voters cannot survive any failure.
     awaited = {
         record.since
         for record in records
@@ -57,7 +59,7 @@ def next_configuration(
     def votes(record: MemberRecord) -> bool:
         if record.name not in present.voters:
             return record.will_vote and record.since not in awaited
-        # A voter leaves when the newcomers are ready. But a lost disk must make room for its successor at once.
+        # A voter leaves once the new members are ready, but a lost disk must make room for its successor immediately.
         return not record.removal or (record.removal != REPLACED and bool(awaited))
 
     voters = tuple(record.name for record in records if votes(record))
@@ -73,11 +75,12 @@ def next_configuration(
 
 class Reconfiguration:
     """
-    Takes the steps while its member leads.
+    Carries out membership changes step by step while this member is the leader.
 
     Args:
-        is_ready: Whether another member answers, and has all that does not come with the log.
-        hand_over: Begins a transfer of the leadership to a voter that stays, if there is one.
+        is_ready: Returns True if another member is responding and has all the data that is not replicated through the
+            log.
+        hand_over: Starts transferring the leadership to a remaining voter, if there is one.
     """
 
     def __init__(
@@ -98,14 +101,17 @@ class Reconfiguration:
 
     def _begin_term(self, now: int) -> None:
         self._term = self._raft.term
-        self._step_index = 0  # of the last step
-        self._has_offered = False  # its leadership to a new voter
+        self._step_index = 0  # the log index of the last step
+        self._has_offered = False  # whether it has offered the leadership to a new voter
         # A member has caught up if it has what was committed one or two election timeouts ago.
         self._required_index = self._noted_index = self._raft.commit_index
         self._noted_ms = now
 
     def tick(self, now: int) -> None:
-        """Take the next step, if one is due. A leader's heartbeats make sure that this is called often."""
+        """
+        Take the next step of a membership change, if one is due. A leader's heartbeats ensure that this is called
+        often.
+        """
         raft, service, machine = self._raft, self._group.service, self._group.machine
         if now < self._next_ms or not (raft.is_leader and service.is_ready and service.term == raft.term):
             return

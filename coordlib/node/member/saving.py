@@ -1,4 +1,4 @@
-"""The thread that keeps the eventual maps of a member on its disk. A slow disk delays neither the node thread nor writers."""
+"""The thread that saves a member's eventual maps, so that a slow disk delays neither the node thread nor writers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _State = tuple[bytes, bytes, int, bytes]
 
 
 class MapsStore(Protocol):
-    """Keeps eventual maps. See `storage.eventual.EventualFile`."""
+    """The storage interface for eventual maps. See `storage.eventual.EventualFile` for the on-disk implementation."""
 
     def load(self) -> tuple[list[_State], bytes]: ...
 
@@ -49,7 +49,10 @@ class MemoryMaps:
 
 
 class SavingThread:
-    """Stores one batch after the other. The node gives it the next one when the last one has ended."""
+    """
+    A background thread that saves changes to eventual maps. The node submits a batch once the previous one has
+    finished.
+    """
 
     def __init__(self, file: MapsStore, name: str) -> None:
         self._file = file
@@ -59,7 +62,7 @@ class SavingThread:
         self._has_failed = False
 
     def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
-        """Store a batch in the background. Then call `ended`, in any thread, with whether it is durable."""
+        """Store a batch in the background, then call `ended` from an arbitrary thread with True if the batch is durable."""
         self._pool.submit(lambda: ended(self._write(batch)))
 
     def _write(self, batch: SaveStates) -> bool:
@@ -75,7 +78,7 @@ class SavingThread:
         return True
 
     def finish(self, batch: SaveStates | None, timeout_seconds: float) -> None:
-        """Store the last batch, after those that were begun, and close the file."""
+        """Store the final batch after any that are still pending, and close the file if that finishes within the timeout."""
         if batch is not None:
             self.begin(batch, lambda _: None)
         if self._pool.close(timeout_seconds, drain=True):

@@ -384,7 +384,7 @@ def test_the_environment_describes_a_client(tmp_path: Path, monkeypatch: pytest.
     with coordlib.Cluster(**arguments), coordlib.connect() as client:
         client.map("m")["k"] = 1
     monkeypatch.setenv("COORDLIB_ENDPOINTS", "tcp://127.0.0.1:1")
-    with pytest.raises(coordlib.StartError, match="nobody answers"):
+    with pytest.raises(coordlib.StartError, match="nothing answers"):
         coordlib.connect(start_timeout=0.3).start()
 
 

@@ -213,7 +213,7 @@ def test_members_with_different_lists_do_not_form(world: World) -> None:
     world.run(PATIENCE_MS)
     assert formed(world) == set()
     assert "members.differ" in event_names(world.member("n1"))
-    assert "another list of members" in world.member("n1").kernel.log.problems()[-1]
+    assert "a different list of members" in world.member("n1").kernel.log.problems()[-1]
 
 
 def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world: World) -> None:
@@ -222,7 +222,7 @@ def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world:
     peers = world.member("n1").kernel.peers
     announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
     assert not peers.heard("n2", announce)
-    assert "waits to join" in peers.known["n2"].problem
+    assert "waiting to join" in peers.known["n2"].problem
 
 
 def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) -> None:
