@@ -124,7 +124,7 @@ class Copies:
             self._missing.append(name)
         self._waiting.append((name, request))
         self.timer.no_later_than(request.deadline_ms)
-        self._go_on()
+        self._load_and_follow()
         if request.sequence > self.maps.context.index and self._idle is not None:
             # The log may have reached this revision without changing our maps, so interrupt the long poll and ask for
             # the revision explicitly.
@@ -170,9 +170,9 @@ class Copies:
     def tick(self, now: int) -> None:
         self.settle(now)
         self.timer.set(min([request.deadline_ms for _, request in self._waiting], default=NEVER))
-        self._go_on()
+        self._load_and_follow()
 
-    def _go_on(self) -> None:
+    def _load_and_follow(self) -> None:
         """Start loading any missing maps, and start following the log for the loaded maps."""
         missing, self._missing = self._missing, []
         for name in missing:
@@ -216,7 +216,7 @@ class Copies:
         self._reloading.discard(name)
         if self._idle is not None:
             self._local.submit(Interruption(self._idle), self._now)  # so that the poll includes this map
-        self._go_on()
+        self._load_and_follow()
 
     def _follow_gen(self) -> OpGen[None]:
         """Repeatedly request the changes for the group of maps that is furthest behind."""

@@ -45,9 +45,9 @@ class Membership:
         self.on_change: Callable[[], None] = lambda: None
         self._hints: dict[str, str] = {}  # endpoints that other members use
         self._attempts: Counter[tuple[str, int]] = Counter()  # see `look_elsewhere`
-        self._take(MemberRecord(name) for name in endpoints)
+        self._set_records(MemberRecord(name) for name in endpoints)
 
-    def _take(self, records: Iterable[MemberRecord]) -> None:
+    def _set_records(self, records: Iterable[MemberRecord]) -> None:
         self.records = {record.name: record for record in sorted(records)}
         self.voters = tuple(name for name, record in self.records.items() if record.role == VOTER)
         self.disks = {name: record.disk_id for name, record in self.records.items() if record.disk_id}
@@ -102,27 +102,27 @@ class Membership:
         """Replace the configured members with the founding members of a cluster. Only the first call has any effect."""
         if not self.cluster_uuid:
             self.cluster_uuid, self.founders = cluster_uuid, tuple(sorted(founders))
-            self._take(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)
+            self._set_records(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)
 
     def learn(self, version: int, records: Iterable[MemberRecord]) -> None:
         """Adopt a committed member list, unless a newer version is already known."""
         if version > self.version:
             self.version = version
-            self._take(records)
+            self._set_records(records)
         else:
             self.learn_disks((record.name, record.disk_id) for record in records)
 
     def replace(self, records: Iterable[MemberRecord]) -> None:
         """Adopt the member list from etcd, which from now on takes precedence over any replicated list."""
         self.version = 1 << 62
-        self._take(records)
+        self._set_records(records)
 
     def learn_disks(self, disks: Iterable[tuple[str, bytes]]) -> bool:
         """Record the disk ids of founding members, ignoring empty ids. Return True if anything changed."""
         known = self.disks | {name: disk_id for name, disk_id in disks if disk_id and name in self.records}
         if self.version or known == self.disks:
             return False
-        self._take(MemberRecord(name, "", known.get(name, b"")) for name in self.records)
+        self._set_records(MemberRecord(name, "", known.get(name, b"")) for name in self.records)
         return True
 
     def learn_endpoints(self, endpoints: Iterable[Sequence[str]]) -> None:
@@ -130,11 +130,11 @@ class Membership:
         lacking = {name: endpoint for name, endpoint in endpoints if self.endpoints.get(name) == ""}
         if lacking:
             self._hints |= lacking
-            self._take(self.records.values())
+            self._set_records(self.records.values())
 
     def look_elsewhere(self, name: str) -> None:
         """Switch to the alternative endpoint of an unresponsive member, if it has one."""
         record = self.records[name]
         if len(self._places(record)) > 1:
             self._attempts[name, record.since] += 1
-            self._take(self.records.values())
+            self._set_records(self.records.values())

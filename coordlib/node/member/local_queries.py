@@ -82,7 +82,7 @@ class LocalService:
                 self._reply(source, query.number, reply)
                 return
             waiting = self._waiting[question] = _Waiting(question, now + WAIT_MS)
-            self._file(waiting)
+            self._index_by_topic(waiting)
             self._asked_until_ms = waiting.until_ms
             self._log.wants_commits = True
             self.timer.no_later_than(waiting.until_ms)
@@ -102,7 +102,7 @@ class LocalService:
         index, body = question
         return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None
 
-    def _file(self, waiting: _Waiting) -> None:
+    def _index_by_topic(self, waiting: _Waiting) -> None:
         """Index a waiting query under the topics whose changes could answer it."""
         index, body = waiting.question
         waiting.topics = self._machine.topics(body) if self._has_applied(index) else {None: None}
@@ -111,7 +111,7 @@ class LocalService:
         for topic, keys in waiting.topics.items():
             self._by_topic.setdefault(topic, {})[waiting] = keys
 
-    def _take_out(self, waiting: _Waiting) -> None:
+    def _remove_from_index(self, waiting: _Waiting) -> None:
         for topic in waiting.topics:
             others = self._by_topic[topic]
             del others[waiting]
@@ -127,17 +127,17 @@ class LocalService:
         if is_restored:
             concerned = list(self._waiting.values())
         else:
-            concerned = list(dict.fromkeys(self._concerned({None: [], **(news or {})})))
+            concerned = list(dict.fromkeys(self._affected_by({None: [], **(news or {})})))
         for waiting in concerned:
             reply = self._answer(waiting.question, self._quiet(waiting))
             if reply is not None:
                 self._end(waiting, reply)
             elif None in waiting.topics:
-                self._take_out(waiting)
-                self._file(waiting)
+                self._remove_from_index(waiting)
+                self._index_by_topic(waiting)
         self._settled = self._machine.progress
 
-    def _concerned(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
+    def _affected_by(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
         """
         Yield the waiting queries that may be affected by the changes in `news`.
 
@@ -176,7 +176,7 @@ class LocalService:
             self._log.wants_commits = False
 
     def _end(self, waiting: _Waiting, reply: bytes) -> None:
-        self._take_out(waiting)
+        self._remove_from_index(waiting)
         del self._waiting[waiting.question]
         self._askers_count -= len(waiting.askers)
         for source, number in waiting.askers:

@@ -33,7 +33,7 @@ class Profiles:
         self.own = peers.profile = Profile(priority, True, tuple(sorted(known_features())))
         self._peers = peers
         self._out = out
-        self._heard: dict[str, Profile] = {}
+        self._received: dict[str, Profile] = {}
         self._lacking: dict[str, frozenset[Feature]] = {}  # only for older peers
 
     def set_fit(self, is_fit: bool) -> None:
@@ -49,17 +49,17 @@ class Profiles:
 
     def of(self, name: str) -> Profile:
         """Return the profile of the peer `name`, or a default profile if it has not sent one yet."""
-        return self._heard.get(name, _UNKNOWN)
+        return self._received.get(name, _UNKNOWN)
 
     def forget(self, name: str) -> None:
         """Discard the profile of a peer that has been removed, or has restarted and may now run a different version."""
-        self._heard.pop(name, None)
+        self._received.pop(name, None)
         self._lacking.pop(name, None)
 
     def receive(self, name: str, profile: Profile) -> None:
         """Store the profile received from the peer `name`."""
         self.forget(name)
-        self._heard[name] = profile
+        self._received[name] = profile
         if lacking := frozenset(self.own.features).difference(profile.features):
             self._lacking[name] = lacking
 

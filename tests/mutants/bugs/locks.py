@@ -124,7 +124,7 @@ MUTANTS = (
         unit_test("node/test_session.py", "test_a_keep_alive_counts_from_its_sending"),
         [
             Edit(
-                "coordlib.node.client.session:SessionClient._promise",
+                "coordlib.node.client.session:SessionClient._earliest_expiry",
                 "return sent_ms + ttl - (ttl * self._timing.drift_percent + 99) // 100",
                 "return _mutant_hit(sent_ms + ttl)",
             )

@@ -84,7 +84,7 @@ MUTANTS = (
         unit_test("node/test_requests.py", "test_a_follower_points_to_the_leader"),
         [
             Edit(
-                "coordlib.node.member.requests:RequestService._put_off",
+                "coordlib.node.member.requests:RequestService._hold_or_redirect",
                 "            self._reply(source, request.request_id, ReplyStatus.NOT_LEADER, hint)\n",
                 "            if request.kind == RequestKind.QUERY and _mutant_hit():\n"
                 "                self._reply(source, request.request_id, ReplyStatus.OK, "

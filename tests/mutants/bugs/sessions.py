@@ -75,7 +75,7 @@ MUTANTS = (
         unit_test("node/test_requests.py", "test_losing_the_leadership_answers_everybody"),
         [
             Edit(
-                "coordlib.node.member.requests:RequestService._hand_back",
+                "coordlib.node.member.requests:RequestService._redirect_waiting",
                 "self._reply(source, request_id, ReplyStatus.UNKNOWN, hint)",
                 "self._reply(source, request_id, ReplyStatus.ERROR, "
                 'commands.encode_error(_mutant_hit(NotLeader("leadership was lost"))))',
