@@ -1,10 +1,11 @@
 """
-Finds damaged events before a reader or a new member needs them, and repairs their files from other members. Sans-I/O.
+Finds damaged events before a reader or a new member needs them, and repairs their files from other members.
 
-A member reads all its events slowly, again and again. An event is the same on every member, so any intact copy will do.
-A repair keeps the intact events of a file, and fetches the others. So two members can repair each other, even in the same file.
+A member slowly and continuously rereads all its events. Because an event is identical on every member, any intact copy
+can be used for a repair. A repair keeps the intact events of a file and fetches only the others, so two members can
+repair each other even if the same file is damaged on both.
 
-The log and the snapshot need none of this: each start reads them, and they are soon replaced.
+The log and the snapshot need no such checks, because they are read at every start and are soon replaced.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from coordlib.wire.messages import EventsQuery, EventsReply
 
 __all__ = ["Scrubber"]
 
-# A step takes the node thread about a millisecond.
+# One step occupies the node thread for about a millisecond.
 STEP_EVENTS: Final = 1024
 STEP_BYTES: Final = 1 << 20
 STEP_EVERY_MS: Final = 250
 PAUSE_MS: Final = 5000  # between two passes
 
 REPLY_BYTES: Final = 256 << 10
-REPLY_MS: Final = 3000  # then the next peer is asked
+REPLY_MS: Final = 3000  # how long to wait before asking the next peer
 RETRY_MS: Final = 10_000  # after a repair has failed
-FREE_BYTES_MIN: Final = 16 << 20  # a repair leaves this much for the log
+FREE_BYTES_MIN: Final = 16 << 20  # free space that a repair leaves for the log
 DAMAGE_SHOWN_MAX: Final = 10
 
 _REMEDY: Final = (
@@ -47,16 +48,18 @@ _REMEDY: Final = (
 @dataclass(slots=True)
 class _Repair:
     file: int
-    wanted: int = 0  # position of the event that the last of `asked` is asked for; 0: none
+    wanted: int = 0  # The position of the event requested from the last peer in `asked`, or 0 if none.
     asked: list[str] = field(default_factory=list)
 
 
 class Scrubber:
     """
-    See the module's docstring. Queries and backups read events through it, as their `EventSource`.
+    Checks this member's event files in the background, and repairs damaged files with events from other members.
+
+    It is also the `EventSource` through which queries and backups read events.
 
     Args:
-        peers: Returns the other members that are connected.
+        peers: Returns the names of the other members that are connected.
     """
 
     def __init__(self, events: EventStorage, out: Effects, peers: Callable[[], list[str]]) -> None:
@@ -64,14 +67,14 @@ class Scrubber:
         self._events = events
         self._out = out
         self._peers = peers
-        self._position = 0  # of the next event to check; 0: the first pass has not begun
+        self._position = 0  # the next event to check, or 0 before the first pass
         self._check_ms = 0
-        self._is_hurried = False  # an operator waits for this pass
+        self._is_hurried = False  # an operator is waiting for this pass
         self._checks = self._repaired = 0
         self._repair: _Repair | None = None
         self._repair_ms = 0
         self._retry_ms: dict[int, int] = {}  # by file, if its repair has failed
-        self._reported: set[tuple[int, str]] = set()  # file and name of a log line
+        self._reported: set[tuple[int, str]] = set()  # the file and event name of each logged message
 
     # -- for readers
 
@@ -94,11 +97,11 @@ class Scrubber:
     # -- time
 
     def schedule(self) -> None:
-        """Set the timer. Call this regularly, because other readers of the files may have found damage."""
+        """Set the timer for the next check or repair. Call this regularly, because other readers may have found damage."""
         self.timer.set(min(self._check_ms, self._repair_ms) if self._events.damage else self._check_ms)
 
     def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
-        """Check some events, and go on with a repair."""
+        """Check the next batch of events, and advance the repair of any damaged file."""
         if now >= self._check_ms:
             streams = group.machine.kind(Streams)
             self._check(max(streams.first, self._events.first), streams.next, now, wall_ms)
@@ -106,21 +109,21 @@ class Scrubber:
             repair = self._repair or self._begin_repair(now)
             if repair is not None:
                 self._go_on(repair, now)
-                # The others may have dropped the event. Then this member needs a snapshot without it.
+                # The other members may have dropped the event, in which case this member needs a snapshot without it.
                 group.release_events(repair.wanted + 1)
         self.schedule()
 
     # -- checking
 
     def check_all(self) -> None:
-        """Begin a pass at full speed, and try all repairs again."""
+        """Start checking all events at full speed, and retry all failed repairs."""
         self._position, self._check_ms, self._is_hurried = 1, 0, True
         self._checks += 1
         self.link_up()
 
     def _check(self, first: int, end: int, now: int, wall_ms: int) -> None:
         if not self._position and first < end:
-            # Anywhere: a member that is often restarted would never get to its newest events.
+            # Start at an arbitrary position, or a member that restarts often would never reach its newest events.
             self._position = first + wall_ms % (end - first)
         position = max(self._position, first)
         if position >= end:
@@ -135,7 +138,7 @@ class Scrubber:
     # -- repairing
 
     def link_up(self) -> None:
-        """A peer is connected that may have the missing events."""
+        """Retry failed repairs immediately, because a newly connected peer may have the missing events."""
         self._retry_ms.clear()
         if self._repair is None:
             self._repair_ms = 0
@@ -144,17 +147,17 @@ class Scrubber:
     def _begin_repair(self, now: int) -> _Repair | None:
         due_ms, file = min((self._retry_ms.get(file, 0), file) for file in self._events.damage)
         if due_ms > now:
-            self._repair_ms = now + STEP_EVERY_MS  # another file may be found meanwhile
+            self._repair_ms = now + STEP_EVERY_MS  # another damaged file may be found in the meantime
             return None
         self._say(logging.WARNING, "events.damaged", file, "It is being repaired. Check the disk")
         self._repair = _Repair(file)
         return self._repair
 
     def _go_on(self, repair: _Repair, now: int, events: Sequence[bytes] = ()) -> None:
-        """Copy some events, or ask the next peer for them. `events` are those that were wanted."""
+        """Advance a repair by copying some events, or by asking the next peer for them. `events` are those just received."""
         file, storage = repair.file, self._events
         self._repair_ms = now + 1
-        if file not in storage.damage:  # it was dropped
+        if file not in storage.damage:  # the file has been dropped
             self._end_repair(file)
             return
         if storage.free_bytes < FREE_BYTES_MIN:
@@ -190,7 +193,7 @@ class Scrubber:
         self._say(logging.ERROR, "events.unrepaired", file, _REMEDY)
 
     def receive(self, name: str, message: EventsQuery | EventsReply, now: int) -> None:
-        """Take a message of a trusted member."""
+        """Answer a trusted member's request for events, or continue the current repair with the events in its reply."""
         repair = self._repair
         if isinstance(message, EventsQuery):
             events: list[bytes] = []
@@ -201,10 +204,10 @@ class Scrubber:
             self._go_on(repair, now, message.events)
         self.schedule()
 
-    # -- for people
+    # -- status
 
     def _say(self, level: int, name: str, file: int, advice: str) -> None:
-        """Log the damage of a file once."""
+        """Log the damage to `file` together with `advice`, at most once for each event name."""
         if (file, name) not in self._reported:
             self._reported.add((file, name))
             self._out.say(level, name, f"{self._events.damage[file]}. {advice}")
