@@ -22,7 +22,7 @@ __all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = ("README.md", "docs/start/comparison.md")
 RECORD: Final = ROOT / "docs/assets/comparison.json"
-SUMMARY: Final = ("put", "lock", "tasks", "watch", "ids", "failover", "transfer")
+SUMMARY: Final = ("put", "lock", "tasks", "watch", "ids", "failover", "transfer-etcd", "transfer")
 """The measurements whose first row appears in the README."""
 
 _LINE: Final = "{:47} {:>9} {:>10} {:>7} {:>14}  {}"

@@ -9,7 +9,7 @@ import contextlib
 import os
 import signal
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import pytest
@@ -26,9 +26,9 @@ IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
 
 
 @contextlib.contextmanager
-def _running(kind: type[S]) -> Iterator[S]:
+def running(make_server: Callable[[], S]) -> Iterator[S]:
     try:
-        server = kind()
+        server = make_server()
     except ServerMissing as exc:
         if IS_REQUIRED:
             pytest.fail(f"REQUIRE_DATABASES=1, but {exc}")
@@ -39,13 +39,13 @@ def _running(kind: type[S]) -> Iterator[S]:
 
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[PostgreSQLServer]:
-    with _running(PostgreSQLServer) as server:
+    with running(PostgreSQLServer) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def mariadb_server() -> Iterator[MariaDBServer]:
-    with _running(MariaDBServer) as server:
+    with running(MariaDBServer) as server:
         yield server
 
 
