@@ -48,8 +48,13 @@ class Docstrings(griffe.Extension):
                 r"^    (\w+(?:, \w+)+): (.*(?:\n {8}.*)*)", _one_each, text, flags=re.M
             )
 
+    def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
+        """Hide the expression that a constructor assigns to an attribute, because it is source code and not a default."""
+        if "instance-attribute" in attr.labels and "class-attribute" not in attr.labels:
+            attr.value = None
+
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
-        """Users get handles from a cluster, so hide their constructors."""
+        """Hide the constructors of objects that applications get from a cluster."""
         if cls.path.startswith("coordlib.api.") and cls.name != "ClusterBase":
             cls.members.pop("__init__", None)
 
