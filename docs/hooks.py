@@ -49,8 +49,9 @@ class Docstrings(griffe.Extension):
             )
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
-        """Hide the expression that a constructor assigns to an attribute, because it is source code and not a default."""
-        if "instance-attribute" in attr.labels and "class-attribute" not in attr.labels:
+        """Hide values that are only source code, such as the expression that a constructor assigns to an attribute."""
+        is_assigned = "instance-attribute" in attr.labels and "class-attribute" not in attr.labels
+        if is_assigned or re.search(r"\b(field|_Kind)\(|\b(machine|system)\.| for ", str(attr.value)):
             attr.value = None
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
