@@ -88,7 +88,9 @@ class Status(IntEnum):
     ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     CONFLICT = 10  # payload: the reason, as text
-    UNSURE = 11  # payload: the reason, as text; a nested callee did not vote, and may have committed independently
+    UNSURE = (
+        11  # payload: the reason, as text; a nested callee did not vote, and may have committed independently
+    )
     LATE = 12  # only in the vote of an exported call: like NO, because the transaction has timed out
 
 

@@ -56,7 +56,7 @@ from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.network import Network, SimulatedTransport, application_name
 from coordlib.testing.simulation.plain import CLUSTER, PlainLinks
 from coordlib.wire.channel import ChannelIdentity
-from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -273,6 +273,7 @@ class SimulatedProcess(BaseDriver[Any]):
     name: str
     transport: SimulatedTransport
     fs: SimulatedFileSystem  # members only
+    read_only_claims: Claims | None = None  # simulated processes have the cluster secret
     chance: RandomStream
     observer: Any  # the world's, or None. Each of its methods takes either members or clients.
     _kernel: Any
@@ -738,8 +739,6 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         host: The member whose host the client shares, or "" to give it a host of its own. The cluster identifies the
             client by its host's name.
     """
-
-    read_only_claims = None  # simulated clients have the cluster secret
 
     def __init__(
         self, world: Network, name: str, endpoints: Sequence[str], group: int | None = 0, *, host: str = ""

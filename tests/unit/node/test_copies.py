@@ -127,7 +127,7 @@ def test_so_many_maps_are_followed_and_no_more(monkeypatch: pytest.MonkeyPatch) 
     member = Member()
     member.write(b"1", X, Y)
     client = following(member)
-    monkeypatch.setattr(client.copies._machine, "limits", Limits(maps_max=2))
+    monkeypatch.setattr(client.copies._machine._context, "limits", Limits(maps_max=2))
     with pytest.raises(QuotaExceeded, match="maps_max"):
         client.result(client.ask(b"z"))
     member.write(b"2", X)

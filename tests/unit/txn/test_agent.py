@@ -187,7 +187,8 @@ def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> No
     """Without one, two processes could make the same gtid."""
     found = iter([0, 0, 7, *[0] * 9])
     gtids, node = log.cluster._coordinator.gtids, log.cluster._node
-    driver = SimpleNamespace(view=type("View", (), {"session_id": property(lambda self: next(found))})())
+    view = type("View", (), {"session_id": property(lambda self: next(found))})()
+    driver = SimpleNamespace(view=view, read_only_claims=None)
     monkeypatch.setattr(
         gtids, "_node", SimpleNamespace(driver=driver, clock=node.clock, request_timeout_ms=60_000)
     )
