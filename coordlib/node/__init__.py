@@ -1,11 +1,12 @@
 """
 Members and clients, and the threads and processes that run them.
 
-* `client`: what every handle is.
-* `member`: the server. Its log is in `log` (Raft on its own disk) or in `etcd`.
-* `process`: where a member runs, and who starts it.
+* `client`: the client that runs behind every cluster object.
+* `member`: the server. Its log is implemented in `log` (Raft on its own disk) or in `etcd`.
+* `process`: the process or thread in which a member runs, and the supervisor that starts it.
 * `common`: the node thread, the connections, and calls between applications.
-* `gossip`: the protocol that replicates eventual maps, with one half for each role.
+* `gossip`: the protocol that replicates eventual maps, with a client side and a member side.
 
-In `client` and `member`, a kernel decides without I/O, and a driver carries out its effects.
+In `client` and `member`, a kernel makes the decisions without doing any I/O, and a driver carries out the resulting
+effects.
 """

@@ -1,4 +1,5 @@
-"""Backup files: pieces of bytes, and a hash of all of them. `node.member.backup` knows what the pieces mean.
+"""
+Backup files, which consist of opaque pieces followed by a hash. `node.member.backup` defines what the pieces contain.
 
 Disk::
 
@@ -29,7 +30,7 @@ _NUMBER: Final = struct.Struct("<I")
 
 
 class BackupStream:
-    """Writes a backup to an open file, which may be a pipe. Raises OSError."""
+    """Writes a backup to an open file, which may be a pipe. The methods raise OSError if a write fails."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.size_bytes = 0
@@ -47,7 +48,7 @@ class BackupStream:
         self._append(_NUMBER.pack(len(piece)) + piece)
 
     def finish(self) -> None:
-        """Write the hash, without which no reader accepts the backup. A regular file is durable afterwards."""
+        """Write the final hash, without which readers reject the backup, and fsync the output if it is a regular file."""
         self.write(b"")
         self._append(self._hash.digest())
         self._file.flush()
@@ -56,7 +57,11 @@ class BackupStream:
 
 
 class BackupWriter(BackupStream):
-    """Writes a file that only its owner can read. It gets its name when it is complete and durable. Raises OSError."""
+    """
+    Writes a backup to a new file that only its owner can read.
+
+    The file is renamed to `path` only once it is complete and durable. The methods raise OSError if a write fails.
+    """
 
     def __init__(self, path: str) -> None:
         ownership.check_links(path)
@@ -72,7 +77,7 @@ class BackupWriter(BackupStream):
         system.sync_directory(os.path.dirname(self._path))
 
     def close(self) -> None:
-        """Remove an unfinished file. Never raises."""
+        """Close the file, and delete it if the backup was not finished. Never raises."""
         with suppress(OSError):
             self._file.close()
         with suppress(OSError):
@@ -81,15 +86,16 @@ class BackupWriter(BackupStream):
 
 def read_backup(source: str | int, spool_directory: str | None = None) -> Iterator[bytes]:
     """
-    Check a whole backup, and then return its pieces.
+    Verify a whole backup, and then return an iterator over its pieces.
 
     Args:
-        source: A path, or the descriptor of standard input.
-        spool_directory: Where to keep a nameless copy of a pipe, which can be read only once. By default TMPDIR.
+        source: A path, or the file descriptor of standard input.
+        spool_directory: Where to keep a temporary copy if `source` is a pipe, which can be read only once. Defaults to
+            TMPDIR.
 
     Raises:
-        UsageError: It cannot be read, is no backup, or is damaged.
-        StartError: A newer version wrote it.
+        UsageError: The source cannot be read, is not a backup, or is damaged.
+        StartError: The backup was written by a newer version of coordlib.
     """
     pieces = _checked_pieces(source, spool_directory)
     next(pieces)
@@ -97,7 +103,7 @@ def read_backup(source: str | int, spool_directory: str | None = None) -> Iterat
 
 
 def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[bytes]:
-    """Yield an empty piece once the backup has been checked, and then its pieces."""
+    """Verify the backup, yield an empty piece to signal success, and then yield the actual pieces."""
     name = source if isinstance(source, str) else "standard input"
     try:
         with ExitStack() as stack:
@@ -105,7 +111,7 @@ def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[
             if file.isatty():
                 raise UsageError(f"{name} is a terminal: redirect it from a backup file")
             if not file.seekable():
-                import shutil  # applications never need these two
+                import shutil  # imported lazily, because applications never need these two
                 import tempfile
 
                 pipe, file = file, stack.enter_context(tempfile.TemporaryFile(dir=spool_directory))
@@ -133,7 +139,7 @@ def _pieces(file: IO[bytes], name: str) -> Iterator[bytes]:
         return data
 
     if file.read(len(_MAGIC)) != _MAGIC:
-        raise UsageError(f"{name} is no backup: give a file that `coordlib backup` wrote")
+        raise UsageError(f"{name} is not a backup: specify a file written by `coordlib backup`")
     check_format(name, *_NUMBER.unpack(read(_NUMBER.size)))
     while piece := read(*_NUMBER.unpack(read(_NUMBER.size))):
         yield piece

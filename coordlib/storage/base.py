@@ -1,17 +1,19 @@
-"""The contract between a node and its durable storage.
+"""
+The contract between a node and its durable storage.
 
-One node owns a storage and uses it from one thread at a time. A forked child does not use it.
-A storage reads no clock and draws no random numbers. It does not judge entries: Raft decides which ones are
-right, the storage keeps them through crashes.
+A storage object is owned by one node, which uses it from one thread at a time, and never from a forked child. It does
+not read the clock or generate random numbers. Nor does it validate entries: Raft decides which entries are correct, and
+the storage preserves them across crashes.
 
-Every implementation promises:
+Every implementation makes these guarantees:
 
-* When `write` returns, a crash of the process or of the machine loses nothing of the batch. (The memory
-  storage is the exception: its data ends with the process.)
-* `open` returns everything that was written. A later entry replaces an earlier one at the same index. Batches
-  that were written but not acknowledged may be missing. Those that are there are complete, and the oldest ones.
-* A failed write is final. Every later call raises the same error, and this process never opens the directory again.
-  After a failed fsync the kernel marks the lost pages as clean: the next fsync succeeds without writing them.
+* Once `write` returns, the batch survives a crash of the process or the machine. (The in-memory storage is the
+  exception, because its data is lost when the process exits.)
+* `open` returns everything that was written, with a later entry replacing an earlier one at the same index. Batches
+  that were written but not acknowledged may be missing, but only from the end, and a batch is never returned in part.
+* A failed write is permanent. Every later call raises the same error, and the process never opens the directory again.
+  This is because the kernel marks the lost pages as clean after a failed fsync, so the next fsync succeeds without
+  writing them.
 """
 
 from __future__ import annotations
@@ -39,20 +41,23 @@ __all__ = [
 ]
 
 CORRUPT_REMEDY = (
-    "run `coordlib members replace` with this member's name, then start it on an empty directory. "
-    "Meanwhile the others go on while they are a majority"
+    "run `coordlib members replace` with this member's name, then start it on an empty directory. The "
+    "other members keep working in the meantime, as long as they form a majority"
 )
-"""Ends the message of every `StorageCorrupt`."""
+"""The advice that is appended to the message of every `StorageCorrupt`."""
 
 FORMAT_VERSION = 1
-"""Disk: the format that this code writes and reads."""
+"""Disk: the version of the format that this code reads and writes."""
 
 
 class LogCut(NamedTuple):
-    """A leader truncated the log below the highest position that it had reached. This is not a loss."""
+    """
+    A record that a leader truncated the log below the highest position it had reached, so that this is not mistaken for
+    data loss.
+    """
 
     reached: tuple[int, int]  # highest (term, index) that the log had reached
-    end: tuple[int, int]  # (term, index) of the last entry that was left; less than this is a loss
+    end: tuple[int, int]  # (term, index) of the last remaining entry; a shorter log has lost data
 
 
 class DiskIdentity(NamedTuple):
@@ -60,24 +65,25 @@ class DiskIdentity(NamedTuple):
 
     format_version: int
     node_id: str
-    disk_id: bytes  # 16 random bytes, given by the caller that first opened the directory
+    disk_id: bytes  # 16 random bytes, supplied by the caller that first opened the directory
     cluster_name: str
-    cluster_uuid: bytes  # b"": not in a cluster yet
+    cluster_uuid: bytes  # b"" until the member joins a cluster
     disks: tuple[
         tuple[str, bytes], ...
-    ]  # initial members' disk ids when the cluster formed; b"": unknown then
-    backs: str = ""  # before the cluster forms: the candidate that this member lets form it (ADR 4)
-    recorded: tuple[tuple[str, bytes], ...] = ()  # disk ids unknown then, which the log has recorded since
+    ]  # the initial members' disk ids when the cluster formed; b"" if unknown at the time
+    backs: str = ""  # before the cluster forms, the candidate that this member allows to form it (ADR 4)
+    # Disk ids that were unknown then, but have since been logged.
+    recorded: tuple[tuple[str, bytes], ...] = ()
     cut: LogCut | None = None  # latest truncation below the highest position
     member_list: bytes = b""  # the members, once they differ from the founding or the configured ones
 
 
 class Persist(NamedTuple):
     """
-    The changes of one group that a round makes durable.
+    The changes to one Raft group that are made durable in a single round.
 
-    Recovery applies them in this order: restart the log after `restored`, set the hard state, append the
-    entries. The entries replace any stored ones from the first one's index on.
+    Recovery applies them in this order: restart the log after `restored`, set the hard state, then append the entries.
+    The entries replace any stored entries at or after the index of the first one.
     """
 
     group: int
@@ -88,8 +94,8 @@ class Persist(NamedTuple):
 
 class RecoveredGroup(NamedTuple):
     hard_state: HardState  # HardState(0, "") if none was written
-    snapshot: SnapshotMeta | None  # newest durable one
-    entries: list[Entry]  # consecutive, from snapshot.index + 1 (or 1) on
+    snapshot: SnapshotMeta | None  # the newest durable snapshot
+    entries: list[Entry]  # consecutive, starting at snapshot.index + 1 (or 1)
     cut_from: tuple[int, int] = (
         0,
         0,
@@ -100,50 +106,49 @@ class RecoveredDisk(NamedTuple):
     identity: DiskIdentity
     groups: dict[int, RecoveredGroup]
     is_new: bool  # the directory was empty, and this call gave it its identity
-    notes: list[
-        str
-    ]  # repairs that a person should know of, e.g. "segment 7: cut a torn tail of 312 bytes ..."
+    notes: list[str]  # repairs to report to the operator, e.g. "segment 7: cut a torn tail of 312 bytes ..."
 
 
 class SnapshotWriter(Protocol):
-    """Writes one snapshot to a temporary file. Readers see nothing of it before `finish` returns."""
+    """Writes one snapshot to a temporary file. The snapshot is not visible to readers until `finish` returns."""
 
     def write(self, data: bytes) -> None:
         """
-        Append to the payload.
+        Append `data` to the snapshot's payload.
 
         Raises:
-            StorageFailed: As for `LogStorage.write`.
+            StorageFailed: The write failed, with the same consequences as in `LogStorage.write`.
         """
 
     def finish(self) -> None:
         """
-        Make it durable and the newest snapshot of its group, and remove older ones. Before that, sync the group's events.
+        Make the snapshot durable, install it as its group's newest, and remove older snapshots.
 
-        If the group meanwhile has a durable snapshot of the same or a higher index, this one is dropped instead.
+        The group's events are synced first. If the group has acquired a durable snapshot with the same or a higher
+        index in the meantime, this snapshot is discarded instead.
         """
 
     def abort(self) -> None:
-        """Drop the file. Never raises; does nothing after `finish`."""
+        """Discard the unfinished snapshot. This never raises, and does nothing after `finish`."""
 
 
 class SnapshotReader(Protocol):
-    """Reads one durable snapshot. It stays readable until closed, even after a newer one has replaced it."""
+    """Reads one durable snapshot. The snapshot stays readable until the reader is closed, even if a newer one replaces it."""
 
     @property
     def meta(self) -> SnapshotMeta: ...
 
     @property
     def size(self) -> int:
-        """Bytes of payload."""
+        """The size of the snapshot's payload in bytes."""
 
     def read(self, offset: int, size: int) -> bytes:
         """
-        Return verified payload bytes; fewer than `size` only at the end.
+        Read and verify `size` bytes of the payload, starting at `offset`. Fewer bytes are returned only at the end.
 
         Raises:
-            StorageCorrupt: A block fails its checksum.
-            StorageFailed: The disk cannot read it.
+            StorageCorrupt: A block has the wrong checksum.
+            StorageFailed: The disk could not be read.
         """
 
     def close(self) -> None: ...
@@ -151,72 +156,83 @@ class SnapshotReader(Protocol):
 
 class EventStorage(Protocol):
     """
-    The events of a group: bytes at consecutive positions. An event never changes. It may be read as soon as it is appended.
+    Storage for a Raft group's events, which are immutable byte strings at consecutive positions.
 
-    A crash may lose what was not synced. Every method raises `StorageFailed` as `LogStorage.write` does.
+    An event can be read as soon as it has been appended, but may be lost in a crash until `sync` is called. Every
+    method can raise `StorageFailed`, with the same consequences as in `LogStorage.write`.
     """
 
     @property
     def first(self) -> int:
-        """The oldest event that can be read."""
+        """The position of the oldest event that can be read."""
 
     @property
     def next(self) -> int:
-        """The position after the last event."""
+        """The position that the next appended event will have."""
 
     @property
     def free_bytes(self) -> int:
-        """The free space of the disk."""
+        """The free space on the disk, in bytes."""
 
     @property
     def damage(self) -> Mapping[int, str]:
-        """The damaged files that reads have found: the position at which each begins -> what is wrong, for people."""
+        """The damaged files found so far, as a mapping from each file's first position to a description of the damage."""
 
     def end_of(self, position: int) -> int:
-        """The position after the file that has this event. Only whole files are dropped."""
+        """
+        Return the position just past the end of the file that contains the event at `position`. Only whole files are
+        dropped.
+        """
 
     def resume(self, first: int, next: int) -> None:
         """
-        Go on with the events that the state has, after a start or after a received snapshot. Forget those from `next` on.
+        Align the storage with a state machine that has the events from `first` up to, but not including, `next`.
 
-        Call it before any other method.
+        Events at or after `next` are discarded. Call this before any other method, and again after receiving a
+        snapshot.
 
         Raises:
-            StorageCorrupt: An event from `first` to `next` is missing. If `damage` names its file, the storage can be used.
+            StorageCorrupt: An event in that range is missing. The storage remains usable if `damage` lists the event's
+                file.
         """
 
     def append(self, position: int, events: Sequence[bytes]) -> None:
         """
-        Append events, except for those that are there already.
+        Append `events`, the first of which is at `position`, skipping any that are already stored.
 
-        If `position` is beyond `next`, all events before it are forgotten: a received snapshot tells that the cluster has
-        dropped them.
+        If `position` is beyond `next`, all earlier events are discarded. This happens when a received snapshot shows
+        that the cluster has dropped them.
         """
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         """
-        Return events from `position` on. The first one comes whatever its size, and perhaps fewer than there would be room for.
+        Return up to `count_max` consecutive events starting at `position`, limited to `size_bytes_max` bytes in total.
+
+        The first event is always returned, whatever its size. The result may be shorter than the limits allow.
 
         Raises:
-            StorageCorrupt: The first one is damaged or missing. The detail `file` is its key in `damage`.
+            StorageCorrupt: The first event is damaged or missing. The error's `file` detail is the file's key in
+                `damage`.
         """
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
         """
-        Take one short step in the repair of a file. The repair is complete and durable when `damage` no longer has it.
+        Perform one short step of repairing a damaged file. The repair is complete and durable once `file` is no longer
+        in `damage`.
 
         Args:
-            position, events: From another member. They are used if the repair needs just these.
+            position, events: Events fetched from another member, and the position of the first. They are ignored unless
+                they are the ones that the repair needs next.
 
         Returns:
-            The position of the event that must come from another member now, or 0.
+            The position of the event that must be fetched from another member next, or 0 if none is needed.
         """
 
     def cancel_repair(self) -> None:
-        """Free the space of an unfinished repair."""
+        """Abandon an unfinished repair, and free the disk space that it was using."""
 
     def sync(self) -> None:
-        """Make everything that was appended durable."""
+        """Make all appended events durable."""
 
     def drop(self, position: int) -> None:
         """Allow the storage to delete events before `position`. Each call removes a bounded number of files."""
@@ -224,39 +240,43 @@ class EventStorage(Protocol):
 
 @runtime_checkable
 class LogStorage(Protocol):
-    """See the module's docstring. The constructor touches no file; call `open` first."""
+    """
+    Durable storage for a node's Raft logs, snapshots and events. The module docstring lists the guarantees.
+
+    The constructor does not touch any file, so call `open` before any other method.
+    """
 
     def open(self) -> RecoveredDisk:
         """
         Lock the directory for this process, check its identity, and return its content.
 
-        Everything returned is durable, even if the process that wrote it died before its fsync.
+        Everything that is returned is durable, even if the process that wrote it died before calling fsync.
 
         Raises:
-            StartError: The directory is not writable, locked, of another node or cluster, or written by a newer
-                version. Nothing was changed; the message says what to do.
+            StartError: The directory is not writable, is locked, belongs to another node or cluster, or was written by
+                a newer version. Nothing was changed, and the message explains what to do.
             StorageCorrupt: Acknowledged data is damaged or missing.
             StorageFailed: The disk cannot be read or written.
         """
 
     def set_identity(self, identity: DiskIdentity) -> None:
-        """Replace the identity durably and atomically. Its first four fields must not change."""
+        """Replace the stored disk identity durably and atomically. Its first four fields must not change."""
 
     def write(self, batch: Sequence[Persist]) -> None:
         """
-        Make the whole batch durable with one write and one fdatasync. An empty batch does no I/O.
+        Make the whole batch durable with one write and one fdatasync. An empty batch causes no I/O.
 
         Raises:
-            StorageFull: The disk is full. As final as StorageFailed.
-            StorageFailed: The write or the fsync failed. The node must not acknowledge anything of this batch.
-                Every later call raises the same error.
+            StorageFull: The disk is full. This is permanent, like StorageFailed.
+            StorageFailed: The write or the fsync failed. The node must not acknowledge any part of this batch, and
+                every later call raises the same error.
         """
 
     def create_snapshot(self, group: int, meta: SnapshotMeta) -> SnapshotWriter:
-        """Start a snapshot, of the node's own state or received from a leader."""
+        """Return a writer for a new snapshot, which may hold the node's own state or be received from a leader."""
 
     def open_snapshot(self, group: int) -> SnapshotReader | None:
-        """Open the newest durable snapshot of the group; None if it has none."""
+        """Open the group's newest durable snapshot, or return None if it has no snapshot."""
 
     def compact(self, group: int, index: int) -> None:
         """
@@ -267,10 +287,10 @@ class LogStorage(Protocol):
         """
 
     def events(self, group: int) -> EventStorage:
-        """The events of a group. The same object each time."""
+        """Return the event storage of `group`. Every call returns the same object."""
 
     def close(self) -> None:
-        """Release the directory. Idempotent, never raises, and writes nothing after a failure."""
+        """Close all files and unlock the directory. This is idempotent, never raises, and writes nothing after a failure."""
 
 
 def check_format(path: str, version: int) -> None:
@@ -285,10 +305,10 @@ def check_format(path: str, version: int) -> None:
 
 def check_identity(identity: DiskIdentity, directory: str, node_id: str, cluster_name: str) -> None:
     """
-    Check that a directory belongs to this node and cluster.
+    Check that a directory belongs to the given node and cluster.
 
     Raises:
-        StartError: It belongs to another one.
+        StartError: The directory belongs to a different node or cluster, or was closed by `coordlib move`.
     """
     if identity.cluster_name.startswith(f"{cluster_name} (moved to "):  # see `StoredCluster.moved_name`
         raise StartError(

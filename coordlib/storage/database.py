@@ -1,14 +1,16 @@
 """
-Keys and values in an SQLite file, with the rules of the log: mode 0600, durable writes, and damage is noticed.
+A key-value store in an SQLite file, with the same guarantees as the log: mode 0600, durable writes, and detection of
+damage.
 
-SQLite alone would break them in three ways:
+SQLite on its own would fall short in three ways:
 
-* It has no checksums of its pages. So the table `summary` has the sum of the checksums of all rows.
-* It drops a damaged commit in its write-ahead log (WAL) and all later ones, as if they were torn. So a second file counts the
-  commits. It is written after each commit, without an fsync: after a power cut it may be behind, but it is never ahead.
-* It accepts each commit that it can read in the WAL, also one whose fsync has failed. A power cut would then lose that commit
-  and all later ones. So the WAL is written again before SQLite opens it. That covers the main file, too: its pages stay in the
-  WAL until a checkpoint has fsynced them.
+* Its pages have no checksums. The `summary` table therefore holds the sum of the checksums of all rows.
+* It discards a damaged commit in its write-ahead log (WAL), and all later ones, as if they were torn writes. A second
+  file therefore counts the commits. That file is written after each commit without an fsync, so it may lag behind after
+  a power cut, but it is never ahead.
+* It accepts every commit that it can read from the WAL, even one whose fsync failed. A power cut would then lose that
+  commit and all later ones. The WAL is therefore rewritten before SQLite opens it. This protects the main file too,
+  because its pages stay in the WAL until a checkpoint has fsynced them.
 
 Disk: see docs/internals/formats-disk.md.
 """
@@ -33,16 +35,16 @@ __all__ = ["Database"]
 VERSION: Final = 1
 COPY_SIZE_BYTES: Final = 1 << 20
 
-# Errors of the content. All others, such as a full disk, say nothing about the file.
+# The errors that indicate damaged content. Others, such as a full disk, imply nothing about the file.
 _DAMAGE_CODES: Final = (
     sqlite3.SQLITE_ERROR,
     sqlite3.SQLITE_CORRUPT,
     sqlite3.SQLITE_NOTADB,
     sqlite3.SQLITE_READONLY,
 )
-_COUNT: Final = struct.Struct("<QI")  # commits, and the checksum of that number
+_COUNT: Final = struct.Struct("<QI")  # the number of commits, and its checksum
 
-# Disk: a change needs a new VERSION.
+# Disk: changing the schema requires a new VERSION.
 _SCHEMA: Final = """
     CREATE TABLE items (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID;
     CREATE TABLE summary (commits INTEGER, checksum INTEGER);
@@ -52,10 +54,12 @@ _SCHEMA: Final = """
 
 class Database:
     """
-    For one thread at a time. While it is open, no other process can open it.
+    A durable, checksummed key-value store in an SQLite file.
+
+    It is not thread-safe, and no other process can open the file while it is open.
 
     Args:
-        remedy: What to do if the file is damaged, for people.
+        remedy: Advice to include in the error message if the file is damaged.
     """
 
     def __init__(self, path: str, remedy: str) -> None:
@@ -67,11 +71,11 @@ class Database:
 
     def open(self) -> dict[bytes, bytes]:
         """
-        Open the file, or make it. Returns its content, which is durable.
+        Open the file, creating it if necessary, and return all its keys and values. Everything returned is durable.
 
         Raises:
-            StorageCorrupt: It is damaged, or has lost acknowledged writes.
-            StorageFailed: The disk is full or fails, or another process has it open. It can be tried again.
+            StorageCorrupt: The file is damaged, or has lost acknowledged writes.
+            StorageFailed: The disk is full or failing, or another process has the file open. The call can be retried.
         """
         with ExitStack() as files:
             try:
@@ -101,7 +105,7 @@ class Database:
                 file.datasync()
         self._connection = sqlite3.connect(lock.uri, uri=True, isolation_level=None, check_same_thread=False)
         files.callback(self._connection.close)
-        # FULL and fullfsync: what was committed survives a power cut.
+        # With FULL and fullfsync, committed data survives a power cut.
         for setting in ("locking_mode=EXCLUSIVE", "fullfsync=ON", "journal_mode=WAL", "synchronous=FULL"):
             self._connection.execute(f"PRAGMA {setting}")
 
@@ -129,7 +133,7 @@ class Database:
         raise self._damaged("it fails its checksum")
 
     def _read_count(self) -> int:
-        """0 if the file is new or damaged."""
+        """Return the number of commits recorded in the counter file, or 0 if that file is new or damaged."""
         data = self._count_file.pread(_COUNT.size, 0).ljust(_COUNT.size, b"\0")
         commits: int = _COUNT.unpack(data)[0]
         return commits if data == _encode_count(commits) else 0
@@ -139,21 +143,21 @@ class Database:
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         """
-        Store values, and remove the keys whose value is None: all of it, or nothing. Durable when this returns.
+        Apply `changes` atomically and durably. A value of None deletes the key.
 
         Raises:
-            StorageFailed: The changes may be stored or not. It can be tried again.
+            StorageFailed: The changes may or may not have been stored. The call can be retried.
         """
         try:
             with self._connection:  # commits, or rolls back
                 commits = self._change(changes)
         except sqlite3.Error as error:
             raise StorageFailed(f"{self._path} cannot be written: {error}") from error
-        with suppress(OSError):  # the count may be behind
+        with suppress(OSError):  # the count is allowed to lag behind
             self._count_file.pwrite(_encode_count(commits), 0)
 
     def _change(self, changes: Mapping[bytes, bytes | None]) -> int:
-        """Begin a transaction with these changes. Returns the number of its commit."""
+        """Begin a transaction, apply `changes` without committing, and return the updated commit count."""
         run, difference = self._connection.execute, 0
         run("BEGIN")
         for key, value in changes.items():
@@ -168,13 +172,13 @@ class Database:
         return int(run("SELECT commits FROM summary").fetchone()[0])
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the database. Calling this more than once has no effect."""
         fork.unregister(self)
         self._files.close()
 
 
 def _checksum(key: object, value: object) -> int:
-    """Of a row. Damage can change the type of a column."""
+    """Return the checksum of a row, or -1 if corruption has turned either column into something other than bytes."""
     return crc32(value, crc32(key, len(key))) if type(key) is bytes and type(value) is bytes else -1
 
 

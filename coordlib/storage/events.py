@@ -1,11 +1,11 @@
-"""The files that hold the events of a group: any bytes, at consecutive positions.
+"""The files that hold a group's events, which are arbitrary byte strings at consecutive positions.
 
-The log has every event, too, until a snapshot covers it. So an event is written without a sync, and `sync` comes before a
-snapshot counts. After a crash the log brings the events behind the snapshot again, at the same positions. They are written
-over what the crash has left of them.
+Every event is also in the log until a snapshot covers it. Events are therefore written without syncing, and `sync` is called
+before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot again, at the
+same positions, and they overwrite whatever the crash left of them.
 
-Disk: a file `<group>-<position>.dropped` is empty. It says that the cluster has dropped the events before this position, until
-a snapshot says it, too. A file `<group>-<position>.events` holds events from this position on::
+Disk: a file `<group>-<position>.dropped` is an empty marker. It records that the cluster has dropped the events before this
+position, until a snapshot records the same. A file `<group>-<position>.events` holds events starting at this position::
 
     file     = header, index, events
     header   = 0  magic          8   "coordevt"
@@ -13,7 +13,7 @@ a snapshot says it, too. A file `<group>-<position>.events` holds events from th
               12  group          4
               16  disk id       16
               32  first          8   position of the first event
-              40  slots          4   how many events there may be
+              40  slots          4   maximum number of events
               44  checksum       4   crc32 of bytes 0..44
     index    = 48 offsets        4 * (slots + 1)   where the events begin; each also ends the one before
     event    = 0  checksum       4   crc32 of the payload, started with (header checksum + position) mod 2^32
@@ -21,7 +21,8 @@ a snapshot says it, too. A file `<group>-<position>.events` holds events from th
 
 The event at a position is found with two reads, and nothing has to be kept in memory for it.
 
-A repair writes a copy of a damaged file, with `.tmp` after its name, and renames it. So a crash leaves the damage as it was.
+A repair writes a copy of a damaged file, with `.tmp` appended to its name, and then renames the copy, so a crash during a
+repair leaves the original file unchanged.
 """
 
 from __future__ import annotations
@@ -41,19 +42,19 @@ from coordlib.storage.files import File, FileSystem
 __all__ = ["EventFiles", "parse_events_name"]
 
 BUFFER_SIZE = 64 << 10
-"""Events are written when there are so many bytes of them, or when somebody reads them."""
+"""Buffered events are written out when they reach this size in bytes, or when a read is made."""
 
 SYNC_SIZE = 1 << 20
-"""Bytes between two fdatasyncs, so that `sync` never takes long."""
+"""The number of bytes written between fdatasyncs, which keeps `sync` from ever taking long."""
 
 GROWTH_STEPS = 16
-"""The first files are smaller, by so many steps. Only whole files are dropped, so a small disk must hold several."""
+"""Files grow to their full size in this number of steps. Only whole files are dropped, so a small disk must hold several."""
 
-COPY_SIZE = 256 << 10  # of the intact events that one step of a repair copies
+COPY_SIZE = 256 << 10  # bytes of intact events that one step of a repair copies
 READ_EVENTS_MAX = 4096
 OPEN_FILES_MAX = 4
 REMOVALS_MAX = 1
-"""Files removed by one call of `drop`. Removing 64 MiB takes ext4 several ms."""
+"""The maximum number of files that one call to `drop` removes. Removing 64 MiB takes several ms on ext4."""
 
 EVENTS = "events"
 DROPPED = "dropped"
@@ -65,7 +66,7 @@ _INDEX = _HEADER.size + _CHECKSUM.size
 
 
 def parse_events_name(name: str) -> tuple[int, int, str] | None:
-    """Return group, position, and EVENTS or DROPPED; or None if this is another file."""
+    """Parse a file name into (group, position, EVENTS or DROPPED). Return None if it is not the name of an event file."""
     stem, _, kind = name.partition(".")
     if len(stem) != 25 or stem[8] != "-" or kind not in (EVENTS, DROPPED):
         return None
@@ -79,19 +80,19 @@ class _OpenFile(NamedTuple):
     file: File
     first: int
     slots: int
-    seed: int  # of the events' checksums
+    seed: int  # the starting value for the events' checksums
 
 
 class EventFiles:
     """
-    See `EventStorage`.
+    An implementation of `EventStorage` that keeps events in a series of files.
 
     Args:
-        file_size_bytes: A file that is so large gets no more events.
-        slots: Nor does one with so many events.
-        check: Raises if the storage has failed or was closed.
-        on_error: Receives every OSError; records the failure and raises.
-        is_copy: These files are to replace a damaged one.
+        file_size_bytes: The size at which a file is considered full.
+        slots: The maximum number of events in a file.
+        check: A function that raises if the storage has failed or been closed.
+        on_error: A function that is called with every OSError. It records the failure and raises.
+        is_copy: True if these files are a temporary copy that will replace a damaged file.
     """
 
     def __init__(
@@ -117,19 +118,19 @@ class EventFiles:
         self._on_error = on_error
         self._is_copy = is_copy
         self.damage: dict[int, str] = {}
-        self._copy: EventFiles | None = None  # of the damaged file that is being repaired
-        self._needed = 1  # no restart and no reader needs the events before it
+        self._copy: EventFiles | None = None  # the replacement for the file being repaired
+        self._needed = 1  # earlier events are not needed by any reader, or after a restart
         self._firsts: list[int] = []  # position of the first event of each file, ascending
-        self._files: dict[int, _OpenFile] = {}  # open ones, by that position
+        self._files: dict[int, _OpenFile] = {}  # the open files, keyed by first position
         self._is_directory_synced = True
         self.next = 1
-        self._last: _OpenFile | None = None  # gets the next events; None: a new file does
-        self._end = 0  # of the last file, with what is still in the buffer
+        self._last: _OpenFile | None = None  # the file being appended to; None to start a new one
+        self._end = 0  # the end offset of the last file, including buffered events
         self._buffer: list[bytes] = []
-        self._offsets: list[int] = []  # where the events in the buffer end
+        self._offsets: list[int] = []  # the end offsets of the buffered events
         self._buffered_size = self._unsynced_size = 0
 
-    # -- life --------------------------------------------------------------------------------------
+    # -- life cycle --------------------------------------------------------------------------------
 
     def resume(self, first: int, next: int) -> None:
         self._check()
@@ -142,14 +143,14 @@ class EventFiles:
                 if position > first:
                     first, next = position, max(position, next)
                 else:
-                    self._fs.unlink(self._path(position, DROPPED))  # the state says the same now
+                    self._fs.unlink(self._path(position, DROPPED))  # the state machine now records this
             files = [position for position, kind in mine if kind == EVENTS]
             later = [position for position in files if first < position < next]
             self._firsts = [position for position in files if position <= first < next][-1:] + later
             for position in files:
                 if position not in self._firsts:
                     self._unlink(position)
-                    # If a later one came back, it would hide events that are written from now on.
+                    # If a crash brought a later file back, it would hide events that are written from now on.
                     self._is_directory_synced = False
             self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
             self._last, self.next, self._needed = None, next, first
@@ -173,7 +174,12 @@ class EventFiles:
             self._on_error(exc)
 
     def _begin_at(self, position: int) -> None:
-        """Forget everything. If a crash comes before the new state is durable, the old one must not miss its events."""
+        """
+        Discard all events, and continue at `position`.
+
+        A marker file is written first, so that the events are not reported as lost if the node crashes before its new
+        state is durable.
+        """
         self._sync_last()
         self._fs.open(self._path(position, DROPPED), create=True).close()
         self._fs.sync_directory(self._directory)
@@ -182,7 +188,7 @@ class EventFiles:
         self._last, self.next = None, position
 
     def close(self) -> None:
-        """Close all files. Never raises. What was not synced may be lost."""
+        """Close all files without syncing, so unsynced events may be lost. Never raises."""
         if self._copy is not None:
             self._copy.close()
         files, self._files = self._files, {}
@@ -190,7 +196,7 @@ class EventFiles:
             try:
                 opened.file.close()
             except OSError:
-                pass  # the log has what is lost
+                pass  # anything lost is still in the log
 
     @property
     def first(self) -> int:
@@ -223,7 +229,7 @@ class EventFiles:
         return self._file_size * steps // GROWTH_STEPS
 
     def _fill(self, last: _OpenFile, events: Sequence[bytes]) -> None:
-        """Put events into the buffer, until the last file is full."""
+        """Add `events` to the write buffer, stopping early if the current file becomes full."""
         buffer, offsets, pack = self._buffer, self._offsets, _CHECKSUM.pack
         end, seed, size_max = self._end, last.seed + self.next, self._last_size_max
         for event in events[: last.first + last.slots - self.next]:
@@ -259,7 +265,7 @@ class EventFiles:
         return self._keep_open(_OpenFile(file, first, slots, seed))
 
     def _flush(self) -> None:
-        """Write the buffer: the events, and then where they are."""
+        """Write the buffered events to the current file, followed by their offsets in its index."""
         last, offsets = self._last, self._offsets
         if last is None or not offsets:
             return
@@ -285,13 +291,13 @@ class EventFiles:
                 if self._firsts and self.end_of(self.first) <= position:
                     if len(self._firsts) == 1:
                         self._end_last()
-                    # No sync: if a crash brings the file back, nobody asks for its events.
+                    # No sync is needed: if a crash brings the file back, its events are never requested.
                     self._unlink(self._firsts.pop(0))
         except OSError as exc:
             self._on_error(exc)
 
     def _end_last(self) -> None:
-        """Let the next event begin a new file."""
+        """Sync the current file and stop appending to it, so that the next event starts a new file."""
         self._sync_last()
         self._last = None
 
@@ -355,7 +361,10 @@ class EventFiles:
         return copy
 
     def _replace(self, file: int, copy: EventFiles) -> None:
-        """Put a copy in the place of a file. It has several files if the files after this one were lost."""
+        """
+        Replace a damaged file with its repaired copy. The copy spans several files if the following files were lost
+        too.
+        """
         copy.sync()
         copy.close()
         self._copy = None
@@ -395,7 +404,7 @@ class EventFiles:
             offsets = self._read_offsets(opened, position, count + 1)
             start = offsets[0]
             count = max(1, bisect_right(offsets, start + size_bytes_max) - 1)
-            # The index has no checksum: with a wrong offset, an event fails its own.
+            # The index has no checksum, because a wrong offset makes the event fail its own checksum.
             stop = min(max(offsets[1], offsets[count]), opened.file.size())
             data = opened.file.pread(max(0, stop - start), start)
         except OSError as exc:
@@ -418,7 +427,7 @@ class EventFiles:
         return events
 
     def _read_offsets(self, opened: _OpenFile, position: int, count: int) -> tuple[int, ...]:
-        """Where `count` events begin, from `position` on. 0 for those that the file does not have."""
+        """Return the file offsets of `count` events starting at `position`, with 0 for any that the file does not contain."""
         slot = position - opened.first
         size = _OFFSET.size * max(0, min(count, opened.slots + 1 - slot))
         data = opened.file.pread(size, _INDEX + _OFFSET.size * slot)
@@ -456,7 +465,7 @@ class EventFiles:
         return path + _TEMPORARY if self._is_copy else path
 
     def _damaged(self, position: int, problem: str) -> StorageCorrupt:
-        """Note the damage, and return the error."""
+        """Record that the event at `position` is damaged, and return the error to raise."""
         file = self._firsts[bisect_right(self._firsts, position) - 1]
         text = f"{self._path(file)}: event number {position} is damaged: {problem}"
         self.damage.setdefault(file, text)

@@ -39,11 +39,11 @@ def encode_identity(identity: DiskIdentity) -> bytes:
 
 def decode_identity(data: bytes, path: str) -> DiskIdentity:
     """
-    Decode the content of the file at `path`.
+    Decode `data`, the content of the identity file at `path`.
 
     Raises:
-        StartError: A newer version wrote it.
-        StorageCorrupt: It is damaged.
+        StartError: The file was written by a newer version of coordlib.
+        StorageCorrupt: The file is damaged.
     """
     damaged = StorageCorrupt(f"{path} is damaged; {CORRUPT_REMEDY}", path=path)
     if len(data) < 20:
@@ -88,5 +88,5 @@ def read_identity(fs: FileSystem, directory: str) -> DiskIdentity:
 
 
 def write_identity(fs: FileSystem, directory: str, identity: DiskIdentity) -> None:
-    """Replace the file durably and atomically. Raises OSError."""
+    """Replace the identity file in `directory` durably and atomically. Raise OSError if that fails."""
     replace_file(fs, f"{directory}/{IDENTITY_NAME}", encode_identity(identity))

@@ -1,6 +1,7 @@
-"""`LogStorage` in memory, for tests and for clusters in one process.
+"""
+An in-memory `LogStorage`, for tests and for single-process clusters.
 
-The data survives `close` and `open` of the same object, and nothing else.
+The data survives closing and reopening the same object, but is lost with the object.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class _StoredGroup:
         self.base_index = 0  # Invariant: entries[0].index == base_index + 1
         self.entries: list[Entry] = []
         self.snapshot: SnapshotMeta | None = None
-        self.payload = b""  # of the snapshot
+        self.payload = b""  # the snapshot's payload
         self.cut_from = (0, 0)  # see RecoveredGroup
 
 
@@ -80,11 +81,11 @@ class _Reader:
 
 
 class MemoryEvents:
-    """See `EventStorage`."""
+    """An implementation of `EventStorage` that keeps events in a list in memory."""
 
     def __init__(self) -> None:
         self.first = 1
-        self._dropped = 1  # the cluster has dropped the events before it
+        self._dropped = 1  # the cluster has dropped all events before this position
         self._events: list[bytes] = []
         self.free_bytes = UNLIMITED_BYTES
         self.damage: dict[int, str] = {}
@@ -125,10 +126,10 @@ class MemoryEvents:
         return 0
 
     def cancel_repair(self) -> None:
-        """Memory is never damaged."""
+        """Do nothing, because events in memory never need repair."""
 
     def sync(self) -> None:
-        """There is no disk."""
+        """Do nothing, because there is no disk to sync to."""
 
     def drop(self, position: int) -> None:
         if position > self.first:
@@ -137,7 +138,7 @@ class MemoryEvents:
 
 
 class MemoryStorage:
-    """See `LogStorage`. `new_disk_id` is 16 random bytes."""
+    """An implementation of `LogStorage` that keeps everything in memory. `new_disk_id` must be 16 random bytes."""
 
     def __init__(self, *, node_id: str, cluster_name: str, new_disk_id: bytes) -> None:
         self._node_id = node_id
@@ -174,7 +175,7 @@ class MemoryStorage:
 
     @staticmethod
     def _adopt_snapshot(state: _StoredGroup) -> None:
-        """Drop entries that the snapshot covers, or all if the log does not lead to it (see GroupLog.adopt)."""
+        """Drop the entries that the snapshot covers, or the whole log if it does not match the snapshot."""
         if state.snapshot is None:
             return
         index, term, _ = state.snapshot
@@ -247,7 +248,7 @@ class MemoryStorage:
         )
         assert state is not None
         count = min(index - state.base_index, len(state.entries) - 1)
-        # Keep the last entry: its term shows whether the log leads to the snapshot.
+        # Keep the last entry, because its term shows whether the log matches the snapshot.
         if count > 0:
             del state.entries[:count]
             state.base_index += count

@@ -112,31 +112,31 @@ def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> t
 
 
 class RecordBatch(NamedTuple):
-    offset: int  # of its header, in the segment
+    offset: int  # the offset of the batch's header in the segment
     end: int
     sequence: int
-    checksum: int  # of its header
+    checksum: int  # the checksum of the batch's header
 
 
 class SegmentScan(NamedTuple):
     """The valid batches of a segment, and the reason why the scan stopped."""
 
     batches: list[RecordBatch]
-    end: int  # where the next batch would go
-    damage: str  # "": only zeros follow
-    is_proven: bool  # data follows the damaged batch, so it had been durable
+    end: int  # the offset at which the next batch would be written
+    damage: str  # "" if only zeros follow
+    is_proven: bool  # data follows the damaged batch, which proves that it was once durable
 
 
 def check_segment_header(data: bytes, file_size: int, disk_id: bytes, number: int, path: str) -> bytes:
     """
-    Verify the first block of a segment, and return it.
+    Verify the header block of a segment, and return it.
 
     Args:
-        file_size: The present one. `data` may end before it, if only zeros follow.
+        file_size: The current size of the file. `data` may be shorter if the rest of the file is all zeros.
 
     Raises:
-        StartError: A newer version wrote it.
-        StorageCorrupt: It is damaged, belongs to another disk or segment, or the file was longer before.
+        StartError: The segment was written by a newer version of coordlib.
+        StorageCorrupt: The header is damaged or belongs to another disk or segment, or the file has been truncated.
     """
     header = data[:SEGMENT_HEADER_SIZE].ljust(SEGMENT_HEADER_SIZE, b"\0")
     magic, version, size, found_id, found_number = _SEGMENT_HEADER.unpack_from(header)
@@ -162,14 +162,14 @@ def check_segment_header(data: bytes, file_size: int, disk_id: bytes, number: in
 
 def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
     """
-    Read the batches of a segment up to the first missing or damaged one.
+    Read the batches of a segment, stopping at the first one that is missing or damaged.
 
-    A batch is written only after the previous one was fsynced. So data after a damaged batch proves that the
-    batch had been durable, and that the disk damaged it. Without such data, the batch was never acknowledged,
-    or it was the last one.
+    A batch is written only after the previous one has been fsynced. Data after a damaged batch therefore proves that
+    the batch was once durable, and that the disk damaged it. If no data follows, the batch was either never
+    acknowledged, or the last one to be acknowledged.
 
     Args:
-        sequence: Expected sequence of the first batch; None accepts any.
+        sequence: The expected sequence number of the first batch, or None to accept any.
     """
     batches: list[RecordBatch] = []
     position = SEGMENT_HEADER_SIZE
@@ -184,7 +184,7 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
             ):
                 break
             if found_previous != previous or (sequence is not None and found != sequence):
-                # The header is valid and of this segment, but in the wrong place.
+                # The header is valid and belongs to this segment, but it is in the wrong place.
                 return SegmentScan(batches, position, f"batch {found} is out of order", True)
             body = position + BATCH_HEADER_SIZE
             end = body + body_size
@@ -207,7 +207,11 @@ def scan_segment(data: bytes, seed: int, sequence: int | None) -> SegmentScan:
 
 
 def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bool:
-    """Whether a valid batch header with a higher sequence follows. Payloads can only quote older batches."""
+    """
+    Return True if a valid batch header with a sequence number above `sequence` occurs after `position`.
+
+    A payload cannot cause a false match, because it can only contain copies of older batches.
+    """
     while (position := data.find(_BATCH_MAGIC, position + 1)) >= 0:
         header = data[position : position + 28]
         if (
@@ -222,10 +226,10 @@ def _has_batch_after(data: bytes, position: int, seed: int, sequence: int) -> bo
 
 def iterate_records(data: bytes, batch: RecordBatch) -> Iterator[tuple[int, int, int, int, int, bytes]]:
     """
-    Yield (kind, entry kind, group, term, index, payload) of a batch whose checksums are valid.
+    Yield (kind, entry kind, group, term, index, payload) for each record in a batch that has passed its checksums.
 
     Raises:
-        StorageCorrupt: The records do not fill the body, so the writer had a bug.
+        StorageCorrupt: The records do not exactly fill the batch, which indicates a bug in the writer.
     """
     position = batch.offset + BATCH_HEADER_SIZE
     end = batch.end

@@ -1,18 +1,20 @@
-"""Recovery: read the segments of a directory and rebuild each group's log.
+"""
+Recovery: read the segments of a directory and rebuild each group's log.
 
-This module changes no file. It returns the repairs that are needed, and the storage carries them out.
+This module never modifies a file. It returns the repairs that are needed, and the storage carries them out.
 
-Four rules tell a crash from a faulty disk:
+Four rules distinguish a crash from a faulty disk:
 
-1. A batch is written only after the previous one was fsynced. Anything after a damaged batch (a later batch,
-   a later segment, a non-zero byte) proves that the batch had been durable: StorageCorrupt.
-2. A damaged batch without anything after it is cut off. It was never acknowledged, or it was the last
-   acknowledged one: this disk cannot tell. So the members remember each other's acknowledgements. An orderly
-   shutdown writes one more batch, which removes the doubt.
-3. Every segment begins with a checkpoint of all groups. It shows what the earlier segments held, even if they
-   are gone, so any missing part of the log is detected.
-4. A segment gets its name when its file has its full size on the disk. Before a segment gets its first batch, the
-   next one exists. So a file that is too short, or a last segment with batches, has lost data.
+1. A batch is written only after the previous one has been fsynced. Anything after a damaged batch (a later batch, a
+   later segment, a non-zero byte) proves that the batch was once durable, so recovery raises StorageCorrupt.
+2. A damaged batch with nothing after it is truncated. It was either never acknowledged or the last one to be
+   acknowledged, and the disk alone cannot show which. This is why the members remember each other's acknowledgements.
+   An orderly shutdown writes one extra batch, which removes the ambiguity.
+3. Every segment begins with a checkpoint of all groups. The checkpoint shows what the earlier segments held even after
+   they are gone, so any missing part of the log is detected.
+4. A segment gets its final name only once its file has reached its full size on disk, and the next segment is created
+   before the first batch is written to it. A file that is too short, or a last segment that contains batches, therefore
+   means that data was lost.
 """
 
 from __future__ import annotations
@@ -69,13 +71,13 @@ def parse_segment_name(name: str) -> int | None:
 
 
 class GroupLog:
-    """One group's log during the replay. Invariant: entries[0].index == base_index + 1."""
+    """One Raft group's log, as it is rebuilt during recovery. Invariant: entries[0].index == base_index + 1."""
 
     __slots__ = ("base_index", "base_term", "entries", "hard_state")
 
     def __init__(self, base_index: int = 0, base_term: int = 0, hard_state: HardState = _NO_STATE) -> None:
         self.base_index = base_index  # last index before the entries that the segments still hold
-        self.base_term = base_term  # its term; -1: unknown
+        self.base_term = base_term  # the term at base_index, or -1 if unknown
         self.hard_state = hard_state
         self.entries: list[Entry] = []
 
@@ -113,7 +115,8 @@ class GroupLog:
         Drop the entries that the newest durable snapshot covers.
 
         Returns:
-            True if the log does not lead to the snapshot. The storage must then restart the log after it.
+            True if the log does not match the snapshot, in which case the storage must restart the log after the
+            snapshot.
 
         Raises:
             StorageCorrupt: Entries after the snapshot are missing.
@@ -126,7 +129,7 @@ class GroupLog:
                 group=group,
                 index=index + 1,
             )
-        position = index - self.base_index  # of the first entry after the snapshot
+        position = index - self.base_index  # the list index of the first entry after the snapshot
         if position > len(self.entries):
             known = None
         elif position == 0:
@@ -134,8 +137,9 @@ class GroupLog:
         else:
             known = self.entries[position - 1].term
         if known != term and known != -1:
-            # The snapshot was received and durable, but a crash came before `Persist.restored` was written. A
-            # leader's snapshot holds committed entries; ours that contradict it were never committed.  Raft §7
+            # The snapshot was received and made durable, but the node crashed before `Persist.restored` was written. A
+            # leader's snapshot holds committed entries, so any of ours that contradict it were never committed.  Raft
+            # §7
             self.restart(index, term)
             return True
         del self.entries[:position]
@@ -150,12 +154,14 @@ class RecoveredSegment(NamedTuple):
 
 
 class Replay(NamedTuple):
-    """The content of the segments, and the repairs to make before anything new is acknowledged."""
+    """The result of reading all segments: their content, and the repairs to make before anything new is acknowledged."""
 
     groups: dict[int, GroupLog]
-    segments: list[RecoveredSegment]  # consecutive; the last but one is continued, the last one is empty
-    sequence: int  # of the next batch
-    tail: bytes  # last batch of the continued segment, then zeros over all that follows: to be written again and fsynced
+    # consecutive; writing continues in the last but one, and the last is empty.
+    segments: list[RecoveredSegment]
+    sequence: int  # the sequence number of the next batch
+    # The active segment's last batch, padded with zeros over whatever follows; must be rewritten and fsynced.
+    tail: bytes
     tail_offset: int
     obsolete: list[str]  # names of files to remove
     notes: list[str]
@@ -163,12 +169,12 @@ class Replay(NamedTuple):
 
 def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> Replay:
     """
-    Read all segments.
+    Read all segments in `directory`, and rebuild the log of each group.
 
     Raises:
-        StartError: A newer version wrote a segment.
-        StorageCorrupt: See the module's docstring.
-        OSError: From the file system.
+        StartError: A segment was written by a newer version of coordlib.
+        StorageCorrupt: Acknowledged data is damaged or missing, according to the rules in the module docstring.
+        OSError: A file could not be read.
     """
     numbers = sorted(number for name in names if (number := parse_segment_name(name)) is not None)
     notes: list[str] = []
@@ -231,7 +237,8 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         if is_continued:
             if scan.batches:
                 tail_offset = scan.batches[-1].offset
-            # Also without damage: an earlier start may have put zeros over a torn write, and failed to fsync them.
+            # Do this even without damage: an earlier start may have zeroed a torn write, and then failed to fsync the
+            # zeros.
             tail = data[tail_offset : scan.end].ljust(len(data) - tail_offset, b"\0")
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 
@@ -248,7 +255,8 @@ def _apply(
     Apply the records of a batch to the groups' logs.
 
     Args:
-        before: For the first batch of a segment: the previous segment, or [] if it was removed.
+        before: None unless this is the first batch of a segment. In that case, a list that holds the previous segment,
+            or an empty list if that segment has been removed.
     """
     is_linked = False
     try:

@@ -1,8 +1,9 @@
 """
-How a member knows which shards it should have. An empty shard beside the others would give the same tokens again.
+Detects that a member has lost one of its shards. An empty shard running alongside the others would reissue old tokens.
 
-Disk: before a shard serves, it leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in two places outside its
-own directory: in `data_dir`, and in the directory of the next shard. So a loss is noticed if `data_dir` is kept, or any shard.
+Disk: before a shard starts serving, it leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in two
+places outside its own directory: in `data_dir`, and in the directory of the next shard. A loss is therefore detected as
+long as `data_dir` or any shard survives.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ __all__ = ["check_shards", "mark_shard"]
 
 
 def mark_shard(path: str, group: int, disk_id: bytes) -> None:
-    """Record durably that the shard in the directory `path` has this identity. Raises OSError."""
+    """Durably record that the shard stored at `path` has the given `disk_id`. Raise OSError if a marker cannot be written."""
     index, count = place_of(group)
     if count == 1:
         return
@@ -34,14 +35,16 @@ def mark_shard(path: str, group: int, disk_id: bytes) -> None:
 
 def check_shards(directory: str, count: int) -> None:
     """
+    Check that `directory` is set up for `count` shards, and that none of them has been lost.
+
     Raises:
-        StartError: The member of this directory has run with another number of shards, or has lost one.
-        StorageCorrupt: The identity of a shard is damaged.
+        StartError: The member previously ran with a different number of shards, or has lost a shard.
+        StorageCorrupt: The identity file of a shard is damaged.
     """
     try:
         names = os.listdir(directory)
     except OSError:
-        return  # it is new, or its storage will explain the error
+        return  # the directory is new, or the storage will report the error
     for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
         raise StartError(
             f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is fixed when a "

@@ -1,6 +1,6 @@
 """Snapshot files: written under a temporary name, synced in slices, and renamed when complete.
 
-The storage decides which snapshot is the newest and when to remove one; this module does not know.
+Deciding which snapshot is the newest, and when to remove one, is left to the storage.
 
 Disk::
 
@@ -39,7 +39,7 @@ __all__ = ["SnapshotFileReader", "SnapshotFileWriter", "parse_snapshot_name", "s
 
 BLOCK_SIZE = 65536
 SYNC_SIZE = 1 << 20
-"""Bytes between two fdatasyncs while writing. Each takes about 0.5 ms; a single one in `finish` would be long."""
+"""The number of bytes written between fdatasyncs. Each takes about 0.5 ms, whereas a single one in `finish` would be slow."""
 
 _STRIDE = BLOCK_SIZE + 4
 _MAGIC = b"coordsnp"
@@ -55,7 +55,7 @@ def snapshot_name(group: int, index: int) -> str:
 
 
 def parse_snapshot_name(name: str) -> tuple[int, int] | None:
-    """Return (group, index), or None if this is not the name of a snapshot."""
+    """Parse a snapshot's file name into (group, index). Return None if `name` is not the name of a snapshot."""
     if len(name) != 30 or name[8] != "-" or not name.endswith(".snap"):
         return None
     try:
@@ -70,13 +70,13 @@ def _block_seed(seed: int, number: int) -> int:
 
 class SnapshotFileWriter:
     """
-    See `SnapshotWriter`.
+    An implementation of `SnapshotWriter` that writes checksummed blocks to a file.
 
     Args:
-        check: Raises if the storage has failed or was closed.
-        on_finish: Called when the content is durable; renames the file.
+        check: A function that raises if the storage has failed or been closed.
+        on_finish: Called to rename the file once its content is durable.
         on_abort: Called to remove the file.
-        on_error: Receives every OSError; records the failure and raises.
+        on_error: Called with every OSError. It records the failure and raises.
     """
 
     __slots__ = (
@@ -188,7 +188,11 @@ class SnapshotFileWriter:
 
 
 class SnapshotFileReader:
-    """See `SnapshotReader`. The constructor verifies header and footer, `read` verifies the blocks that it returns."""
+    """
+    An implementation of `SnapshotReader` that reads a snapshot file.
+
+    The constructor verifies the header and the footer, and `read` verifies each block that it returns.
+    """
 
     __slots__ = ("_body", "_file", "_on_close", "_path", "_seed", "group", "meta", "size")
 

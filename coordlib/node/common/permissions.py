@@ -1,11 +1,12 @@
 """
-What the holder of a client key may send to a member. Sans-I/O.
+The rules for what the holder of a client key may send to a member. Sans-I/O.
 
-Each message and each kind of request declares the lowest role that may send it, in the tables below. Commands and queries do so
-where they are defined. Whatever has no declaration is refused.
+The tables below declare the lowest role that may send each message and each kind of request. Commands and queries
+declare their role where they are defined. Anything that has no declaration is refused.
 
-The member that receives a message from the client screens it before its kernel sees it. So a request that is passed on to the
-leader has been checked already, and the leader trusts it as it trusts everything from a member.
+The member that receives a message from a client screens it before passing it to the kernel. A request that is forwarded
+to the leader has therefore been checked already, and the leader trusts it like everything else that comes from a
+member.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["MESSAGE_ROLES", "REQUEST_ROLES", "Denial", "screen"]
 
 MESSAGE_ROLES: Final[dict[type, KeyRole]] = {
-    # `_needed_by_message` and `_needed_by_request` also look at the content of these.
+    # `_needed_by_message` and `_needed_by_request` also inspect the content of these messages.
     **dict.fromkeys((wire.Requests, wire.LocalQuery, wire.ClientInfo, wire.GossipReply), KeyRole.READ_ONLY),
     **dict.fromkeys((wire.StatusQuery, wire.GossipQuery), KeyRole.READ_ONLY),
     **dict.fromkeys((wire.Serving, wire.RoutedCall, wire.RoutedReply), KeyRole.CLIENT),
@@ -58,21 +59,21 @@ REQUEST_ROLES: Final[dict[int, KeyRole]] = {
 
 
 class Denial(NamedTuple):
-    """A refused message or request, and the answer for its sender."""
+    """The refusal of a message or request: the error, and the reply to send back."""
 
     error: PermissionDenied
     answer: wire.NodeMessage
 
 
 class _Need(NamedTuple):
-    """The role that an operation needs, and its name for the error."""
+    """The role that an operation requires, and the operation's name for use in error messages."""
 
     role: KeyRole
     operation: str
 
 
 class _Declarations:
-    """Finds the role that an encoded command or query needs, usually without decoding it."""
+    """A lookup table that finds the role required by an encoded command or query, usually without decoding it."""
 
     def __init__(self, kind: RequestKind, declarations: Mapping[int, Command[...] | Query[...]]) -> None:
         noun = "command" if kind is RequestKind.COMMAND else "query"
@@ -89,7 +90,12 @@ class _Declarations:
         return self._by_head.get(body[:3]) or self._by_head.get(body[:2]) or self._decode(body)
 
     def _decode(self, body: bytes) -> _Need:
-        """Find the number as the machine does. It may follow a guard, or have an unusual encoding."""
+        """
+        Decode `body` and return the role that its command or query requires.
+
+        This is the slow path, for a command number that follows a guard or has an unusual encoding. It finds the number
+        in the same way as the state machine.
+        """
         try:
             items = cbor.decode_untrusted(body)
         except cbor.CBORError:
@@ -115,7 +121,7 @@ _SESSION: Final = _Need(KeyRole.CLIENT, "acting for a session")
 
 
 def screen(claims: Claims, messages: Batch) -> tuple[Batch, list[Denial]]:
-    """Return the messages and requests that a key allows, and a denial for each of the others."""
+    """Split `messages` into those that the key's `claims` allow, and a list of denials for the rest."""
     role = claims.role
     allowed: list[tuple[int, Any]] = []
     denials: list[Denial] = []
@@ -139,7 +145,8 @@ def screen(claims: Claims, messages: Batch) -> tuple[Batch, list[Denial]]:
 def _needed_by_request(request: wire.WireRequest) -> _Need:
     bodies = _BODIES.get(request.kind)
     need = _REQUESTS.get(request.kind, _UNDECLARED) if bodies is None else bodies.needed_by(request.body)
-    # Any request that names a session affects it: the leader sends the session's notices to whoever named it last.
+    # Any request that names a session affects it, because the leader sends the session's notices to the client that
+    # named it last.
     return _SESSION if request.session and need.role is KeyRole.READ_ONLY else need
 
 

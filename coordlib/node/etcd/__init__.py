@@ -1,6 +1,6 @@
 """
-A member whose log is in etcd. See docs/internals/adr/0014-the-log-in-etcd.md.
+A member whose log is stored in etcd. See docs/internals/adr/0014-the-log-in-etcd.md.
 
-Begin with `layout`, which says what etcd holds. `log` reads and writes it by the `requests` of etcd, and `kernel` is the
-member around it.
+Start with `layout`, which describes the keys in etcd. `log` reads and writes those keys using the types in `requests`,
+and `kernel` is the member that is built around that log.
 """

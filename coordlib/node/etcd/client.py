@@ -1,10 +1,11 @@
 """
-Carries out `requests` on real etcd servers, by gRPC, on a thread of its own. It knows nothing about the log.
+A gRPC client that sends `requests` to real etcd servers from its own thread. It is independent of the log.
 
-Requests go to one server: etcd's leader, if it is known. If that server fails or is late, the next request goes to another one.
-All servers are asked for their status now and then. That also finds dead connections, on which a watch would wait for ever.
+Requests go to a single server, preferably etcd's leader. If that server fails or times out, the next request goes to
+another one. The client also polls every server for its status. This detects dead connections, on which a watch would
+otherwise wait forever.
 
-Invariant: a request is sent again only if etcd has certainly not carried it out.
+Invariant: a request is retried only if etcd has definitely not executed it.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ __all__ = ["EtcdClient"]
 T = TypeVar("T")
 
 CONNECT_SECONDS: Final = 1.0
-RENEW_SECONDS: Final = 1.0  # half of the shortest lease: there is time to ask another server
+RENEW_SECONDS: Final = 1.0  # half the shortest lease, which leaves time to try another server
 REQUEST_SECONDS: Final = 2.0
 LOGIN_SECONDS: Final = 5.0  # etcd hashes passwords slowly, and many members may start at once
 STATUS_EVERY_SECONDS: Final = 2.0
@@ -60,7 +61,7 @@ _NO_SPACE: Final = (
     "etcd is full, and refuses all writes. Run `etcdctl compact`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
     "Start etcd with --auto-compaction-retention"
 )
-# etcd's errors differ only in their texts. Source: rpctypes/error.go.
+# etcd's errors can be told apart only by their text. Source: rpctypes/error.go.
 _LOG_IN_AGAIN: Final = (
     "invalid auth token",
     "user name is empty",
@@ -69,26 +70,28 @@ _LOG_IN_AGAIN: Final = (
 )
 _FINAL: Final = {
     "authentication failed": "etcd refuses the user or the password: correct them in `log`",
-    "user name is empty": "etcd wants a user: write user:password@ before the servers in `log`",
+    "user name is empty": "etcd requires a user: write user:password@ before the servers in `log`",
     "permission denied": (
         "etcd denies access. Check the user in `log` or in cert_file, or run "
         "`etcdctl role grant-permission ROLE --prefix readwrite {prefix}`"
     ),
 }
 
-for _name in ("hpack.hpack", "hpack.table"):  # at level DEBUG they log all headers, with the token
+for _name in ("hpack.hpack", "hpack.table"):  # at DEBUG level these log all headers, including the token
     logging.getLogger(_name).addFilter(lambda record: record.threadName != THREAD_NAME)
 
 
 class _WrongSetting(Exception):
-    """Only other settings can help."""
+    """A failure caused by incorrect settings, which retrying cannot fix."""
 
 
 class _Loop(asyncio.SelectorEventLoop):
     """
-    Looks up host names without an executor: Python shuts those down when the main thread ends, and other threads may go on.
+    An event loop that resolves host names on plain threads rather than in an executor.
 
-    If an attempt to connect gives up, the next one gets its answer. So a slow name server does not fail them all.
+    Python shuts executors down when the main thread exits, even though other threads may still be running. If a
+    connection attempt times out during a lookup, the next attempt reuses that lookup, so a slow name server does not
+    make every attempt fail.
     """
 
     def __init__(self) -> None:
@@ -104,10 +107,10 @@ class _Loop(asyncio.SelectorEventLoop):
 
         lookup = self._lookups.pop((host, port), None) or Future()
         if not (lookup.running() or lookup.done()):
-            lookup.set_running_or_notify_cancel()  # now it cannot be cancelled
+            lookup.set_running_or_notify_cancel()  # from now on it cannot be cancelled
             try:
                 threading.Thread(target=look_up, name="coordlib-etcd-lookup", daemon=True).start()
-            except RuntimeError:  # Python 3.12 starts no thread while it exits
+            except RuntimeError:  # Python 3.12 cannot start threads during shutdown
                 look_up()
         try:
             return await asyncio.wrap_future(lookup)
@@ -118,9 +121,11 @@ class _Loop(asyncio.SelectorEventLoop):
 
 class _Identity:
     """
-    Which etcd cluster is meant: the first one that answers, or later that of most servers.
+    Checks that all configured servers belong to the same etcd cluster.
 
-    A restore may give all servers a new id. The member must then read from them, to notice that writes are lost.
+    The expected cluster id is that of the first server to answer, and changes only when a majority of the servers
+    report a different id. That can happen after etcd is restored from a backup, and the member must then keep reading
+    in order to detect that writes were lost.
     """
 
     def __init__(self, address: EtcdAddress) -> None:
@@ -137,7 +142,7 @@ class _Identity:
 
 
 class _Server:
-    """One server, and the connection to it. `status` is replaced, never changed: other threads read it."""
+    """The connection to one etcd server. Other threads read `status`, so it is always replaced rather than modified."""
 
     def __init__(self, address: EtcdAddress, number: int, identity: _Identity) -> None:
         self.name = address.names[number]
@@ -155,7 +160,7 @@ class _Server:
         return self.transport is not None and not self.transport.is_closing()
 
     async def prepare(self) -> None:
-        """Connect and log in, if necessary. All callers share one attempt."""
+        """Connect and log in, if that has not been done yet. Concurrent callers share a single attempt."""
         if not self._is_connected or self._token is None:
             if self._preparing is None or self._preparing.done():
                 self._preparing = asyncio.create_task(self._prepare())
@@ -180,7 +185,7 @@ class _Server:
                 self._token = ""
 
     def disconnect(self) -> None:
-        """All requests on this connection fail."""
+        """Abort the connection, which makes all its pending requests fail."""
         if self._channel is not None and self.transport is not None:
             self.transport.abort()
             self._channel.close()
@@ -189,7 +194,7 @@ class _Server:
     def _open(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
         if self._channel is None or not self._is_connected:
             raise ConnectionError("the connection was lost")
-        # With "hasleader", a server that is cut off from the others ends requests and watches.
+        # With "hasleader", a server that is cut off from the others fails its requests and watches.
         metadata = {"hasleader": "true", "token": self._token} if self._token else {"hasleader": "true"}
         return self._channel.request(
             f"/etcdserverpb.{method}",
@@ -209,7 +214,7 @@ class _Server:
         return reply
 
     async def logged_in(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Ask. If etcd refuses the token, get a new one and ask again."""
+        """Return the result of `ask()`. If etcd rejects the auth token, log in again and retry once."""
         token = self._token
         try:
             return await ask()
@@ -260,7 +265,7 @@ class _Server:
                 if changes.is_cancelled:
                     if (
                         is_new and changes.reason
-                    ):  # etcd 3.4 says "permission denied" for an expired token, too
+                    ):  # etcd 3.4 also reports an expired token as "permission denied"
                         raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
                     await stream.cancel()
                     return Failed(
@@ -272,7 +277,10 @@ class _Server:
             raise ConnectionError("etcd has ended the watch")
 
     def explain(self, error: Exception) -> Failed:
-        """Say what an error means. If it is the fault of this server, give up the connection."""
+        """
+        Convert an exception into a `Failed` reply with a helpful message. Drop the connection unless the error is a
+        gRPC status.
+        """
         is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
         if isinstance(error, GRPCError):
             text = error.message or error.status.name
@@ -281,7 +289,7 @@ class _Server:
                     return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
             if "database space exceeded" in text:
                 return Failed(_NO_SPACE, is_full=True)
-            if error.status is Status.NOT_FOUND:  # a lease has ended
+            if error.status is Status.NOT_FOUND:  # a lease has expired
                 return Failed(text)
         elif isinstance(error, _WrongSetting):
             text = str(error)
@@ -307,33 +315,37 @@ class _Server:
 
 
 class EtcdClient:
-    """Connects to all servers until it is closed. Thread-safe. `timeout_seconds` is the time for one request."""
+    """
+    A thread-safe etcd client that stays connected to all servers until it is closed.
+
+    `timeout_seconds` is the timeout for a single request.
+    """
 
     def __init__(self, address: EtcdAddress, *, timeout_seconds: float = REQUEST_SECONDS) -> None:
         self.address = address
         self._timeout_seconds = timeout_seconds
         identity = _Identity(address)
         self._servers = [_Server(address, number, identity) for number in range(len(address.servers))]
-        self._order = self._servers  # the best one first
+        self._order = self._servers  # in order of preference
         self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
         self._tasks: set[asyncio.Task[None]] = set()
         self._watch: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
-        self._loop = _Loop()  # whatever kind of loop the application uses
+        self._loop = _Loop()  # independent of the application's event loop policy
         self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
         fork.register(self)
         self._thread.start()
 
     def send(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
-        """Return at once. The client's thread calls `tell` with each reply."""
+        """Send `request` without blocking. The `tell` callback is called with each reply, on the client's thread."""
         self._loop.call_soon_threadsafe(self._begin, request, tell)
 
     def ask(self, request: EtcdRequest) -> Any:
         """
-        Wait for the reply. Not for a `WatchRange`.
+        Send `request`, wait for its reply and return it. This cannot be used for a `WatchRange`.
 
         Raises:
-            StartError: It is `Failed`.
+            StartError: The request failed.
         """
         future: Future[EtcdReply] = Future()
         self.send(request, future.set_result)
@@ -343,7 +355,7 @@ class EtcdClient:
         return reply
 
     def run(self, steps: Generator[EtcdRequest, Any, T]) -> T:
-        """`ask` each request of a generator, and return its result."""
+        """Run the generator `steps` to completion, sending each request that it yields to etcd, and return its result."""
         try:
             request = next(steps)
             while True:
@@ -353,24 +365,27 @@ class EtcdClient:
             return result
 
     def status(self) -> dict[str, Any]:
-        """The counters, and the latest status of each server."""
+        """Return the client's request counters and the most recent status of each server."""
         servers = {server.name: server.status for server in self._servers}
         counters = {name: round(count) for name, count in self._counters.items()}
         return {"address": str(self.address), "servers": servers, **counters}
 
     def refresh(self) -> None:
-        """Ask all servers for their status now, and wait for that."""
+        """Fetch the current status of every server, blocking until each has answered or failed."""
         for server in self._servers:
             asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
 
     def has_all_history(self) -> bool:
-        """Whether etcd answers a read of its first revision: then nothing has ever compacted it."""
+        """Return True if etcd can still serve a read at its first revision, which means that it has never been compacted."""
         first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
         call = self._order[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
         return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None
 
     def close(self) -> None:
-        """Open requests get no reply. Idempotent."""
+        """
+        Close all connections and stop the client's thread. Pending requests receive no reply. Safe to call more than
+        once.
+        """
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join(CLOSE_SECONDS)
@@ -378,11 +393,15 @@ class EtcdClient:
             fork.unregister(self)
 
     def after_fork_in_child(self) -> None:
-        """Let go of the parent's connections. Closing their objects would change the parent's epoll."""
+        """
+        Detach a forked child from the parent's connections.
+
+        The descriptors are pointed at /dev/null, because closing the transports would modify the parent's epoll set.
+        """
         with open(os.devnull, "rb") as nothing:
             for server in self._servers:
                 if server.transport is not None and not server.transport.is_closing():
-                    with suppress(OSError, AttributeError):  # the parent was just closing it
+                    with suppress(OSError, AttributeError):  # the parent was in the middle of closing it
                         os.dup2(
                             nothing.fileno(),
                             server.transport.get_extra_info("socket").fileno(),
@@ -399,7 +418,7 @@ class EtcdClient:
         for server in self._servers:
             self._start(self._observe(server))
         await self._closing.wait()
-        # Again and again: grpclib turns a cancellation into an error if a connection breaks at the same time.
+        # Keep cancelling, because grpclib turns a cancellation into an error if a connection breaks at the same time.
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in tasks:
                 task.cancel()
@@ -439,7 +458,7 @@ class EtcdClient:
                 return await server.logged_in(partial(server.ask, request, tell, self._timeout_seconds))
             except (
                 Exception
-            ) as error:  # of sockets, TLS, HTTP/2, gRPC or protobuf: each request needs its reply
+            ) as error:  # from sockets, TLS, HTTP/2, gRPC or protobuf; every request must get a reply
                 failures.append(self._failed(server, error))
                 if is_sent:
                     return failures[-1]
@@ -463,7 +482,7 @@ class EtcdClient:
             await server.prepare()
             status = await server.logged_in(ask)
         except Exception as error:
-            server.status = {}  # so it stays if etcd shows its status only to root
+            server.status = {}  # stays empty if etcd shows its status only to root
             self._failed(server, error)
             return
         is_leader = status.leader == status.header.member_id
@@ -481,13 +500,16 @@ class EtcdClient:
 
 
 def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
-    """Made for each connection, so that renewed certificates need no restart."""
+    """
+    Create a TLS context from the configured files. Each connection gets a new one, so renewed certificates need no
+    restart.
+    """
     names = f"ca_file {address.ca_file}"
     try:
         context = ssl.create_default_context(cafile=address.ca_file or None)
         if address.cert_file:
             names = f"cert_file {address.cert_file} or its key_file"
-            # Without a password, OpenSSL would ask at the terminal for that of an encrypted key.
+            # Without a password argument, OpenSSL would prompt on the terminal if the key is encrypted.
             context.load_cert_chain(address.cert_file, address.key_file or None, password="")
     except OSError as error:
         raise _WrongSetting(f"cannot use {names}: {error.strerror}. Give an unencrypted PEM file") from error

@@ -30,12 +30,12 @@ _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
 class EtcdDriver(ServerDriver):
-    """Runs one member. It chooses the name and the endpoint that the settings leave open."""
+    """Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings do not specify them."""
 
     def __init__(self, settings: MemberSettings, also_bind: str | None = None) -> None:
         gevent = sys.modules.get("gevent.monkey")
         if gevent is not None and gevent.is_module_patched("threading"):
-            # All greenlets would see the event loop of the client. Django's ORM, for one, then refuses to work.
+            # Every greenlet would see the etcd client's event loop, and Django's ORM, for example, then refuses to run.
             raise ConfigError(
                 "a member with its log in etcd cannot run on a thread under gevent: remove isolation='thread'"
             )
@@ -63,7 +63,7 @@ class EtcdDriver(ServerDriver):
         self._log([LogEvent(logging.INFO, "node.started", text, {})])
 
     def _listen(self, transport: FrameTransport) -> str:
-        """Returns the endpoint for the other members."""
+        """Bind the member's listening socket, and return the endpoint that other members should connect to."""
         told = self._settings.members.get(self.name)
         where = self._settings.bind or told or f"tcp://{own_host(self._address)}:0"
         try:
@@ -80,7 +80,7 @@ class EtcdDriver(ServerDriver):
         return told or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
 
     def _replied(self, number: int, reply: EtcdReply) -> None:
-        """Runs in the client's thread."""
+        """Queue a reply from etcd and wake the node thread. This is called on the etcd client's thread."""
         self._replies.append((number, reply))
         self._wake()
 
@@ -121,10 +121,10 @@ def _new_name(stem: str) -> str:
 
 def own_host(address: EtcdAddress) -> str:
     """
-    The IP address with which this machine reaches etcd. Sends nothing.
+    Return the local IP address from which this machine reaches etcd. No packets are sent to the servers.
 
     Raises:
-        StartError: There is no route to any server.
+        StartError: There is no route to any of the servers.
     """
     for host, port in address.servers:
         with suppress(OSError, UnicodeError):

@@ -1,13 +1,14 @@
 """
-Keeps the eventual maps in etcd, so that they outlive all members. Sans-I/O.
+Stores the eventual maps in etcd, so that they survive the loss of all members. Sans-I/O.
 
-Members still exchange their changes by gossip. The leader adds those of its replica to an `Archive`. Each new member, and
-each new leader, first merges the archive into its replica.
+Members still exchange their changes by gossip. The leader appends the changes in its replica to an `Archive`. Every new
+member, and every new leader, first merges that archive into its own replica.
 
-Members may live for minutes, and deletions are remembered for days. So the archive also passes on the checkpoints of `Horizon`.
+A member may live for only minutes, whereas deletions must be remembered for days. The archive therefore also carries
+the checkpoints of `Horizon` from one member to the next.
 
-Invariant: no replica has a higher horizon than the archive. Otherwise a client that outlives all members would refuse the
-changes of the new ones.
+Invariant: no replica has a higher horizon than the archive. Otherwise, a client that outlives all the members would
+reject changes from their replacements.
 """
 
 from __future__ import annotations
@@ -26,22 +27,24 @@ from coordlib.wire.layout import INT_MAX
 __all__ = ["StoredMaps", "rows_of"]
 
 ADDED_PIECES_MIN: Final = 100
-"""The archive is written anew when it has doubled, and has grown by so many pieces."""
+"""The archive is rewritten from scratch once it has grown to twice its size plus this number of pieces."""
 
 _ETCD: Final = Place(1, 1)  # the source of changes from the archive
 
 
 def rows_of(block: bytes) -> list[list[bytes]]:
-    """Map, key and state of each change in a block of the archive."""
+    """Return the [map, key, state] rows in a block of the archive, or an empty list if the block is a checkpoint."""
     content = cbor.decode(block)
     return content if isinstance(content, list) else []
 
 
 class StoredMaps:
     """
+    Keeps a member's replica of the eventual maps in sync with their archive in etcd.
+
     Attributes:
-        is_loaded: The replica has had everything of the archive once.
-        saved: The archive has all changes of the replica up to this number.
+        is_loaded: True once the whole archive has been merged into the replica.
+        saved: The number of the replica's last change that has been saved to the archive.
     """
 
     def __init__(self, archive: Archive, gossip: MemberGossip) -> None:
@@ -50,14 +53,14 @@ class StoredMaps:
         self.is_loaded = False
         self.saved = 0
         self._gossip = gossip
-        self._label = b""  # of the archive, when the replica last had all of it
+        self._label = b""  # the archive's label when the replica last contained all of it
         self._written: tuple[object, ...] = ()  # guard, label, horizon and checkpoints of the last write
         self._count_max = 0
         gossip.saved_in_etcd(0)
 
     @property
     def is_current(self) -> bool:
-        """Whether there is nothing to load or to save."""
+        """True if there is nothing to load from the archive or to save to it."""
         replica = self.replica
         return (
             self._label == self.archive.label
@@ -67,7 +70,7 @@ class StoredMaps:
         )
 
     def load_gen(self) -> EtcdGen[bool]:
-        """Returns False if the archive was replaced meanwhile."""
+        """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
         label, replica, last = self.archive.label, self.replica, self.replica.log.last
         (horizon_ms,) = self.archive.notes or [0]
         if not last:
@@ -97,7 +100,10 @@ class StoredMaps:
         return True
 
     def save_gen(self, guard: Compare) -> EtcdGen[bool]:
-        """Returns False if the guard or the archive has changed."""
+        """
+        Write the replica's unsaved changes to the archive. Return False if `guard` failed or the archive was changed
+        concurrently.
+        """
         archive, replica, gossip = self.archive, self.replica, self._gossip
         if not (yield from self.load_gen()) or self._label != archive.label:
             return False
@@ -119,7 +125,12 @@ class StoredMaps:
         return True
 
     def _blocks(self, since: int, checkpoints: Iterable[tuple[int, int]]) -> Iterator[bytes]:
-        """Disk: a block is a list of [map, key, state], or the time of a checkpoint that covers all blocks before it."""
+        """
+        Yield the archive blocks for the replica's changes after number `since`, interleaved with `checkpoints`.
+
+        Disk: a block is either a list of [map, key, state], or the time of a checkpoint that covers all the blocks
+        before it.
+        """
         for time_ms, end in (*checkpoints, (None, INT_MAX)):
             is_complete = False
             while since < end and not is_complete:

@@ -1,4 +1,4 @@
-"""Runs the operations of a member on etcd side by side, each with one request at a time. Sans-I/O."""
+"""Runs a member's etcd operations concurrently, each with at most one request in flight. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ RETRY_MS_MAX: Final = 320
 
 class Job:
     """
-    An operation that is begun whenever it is due. After a failed request or a damaged value it pauses, and begins anew.
+    A multi-step etcd operation that is started whenever it becomes due.
+
+    After a failed request or a damaged value, the job backs off and then starts again from the beginning.
 
     Args:
-        send: Sends a request, and returns its number.
-        on_damage: Called with the error of a damaged value. It may raise it.
-        due_ms: When to begin; `NEVER`: there is nothing to do.
-        is_long: Do not begin anew, but send the failed request again.
+        send: A function that sends a request and returns its number.
+        on_damage: Called with the error when a value is damaged. It may raise that error.
+        due_ms: A function that returns when the job should start, or `NEVER` if there is nothing to do.
+        is_long: If True, resend a failed request instead of restarting the whole operation.
 
     Attributes:
-        number: Of the request whose reply it waits for; 0: none.
-        problem: Why its last request has failed.
+        number: The number of the request in flight, or 0 if there is none.
+        problem: The reason why the last request failed.
     """
 
     def __init__(
@@ -53,7 +55,7 @@ class Job:
 
     @property
     def deadline(self) -> int:
-        """When to call `run`."""
+        """The time at which `run` should next be called."""
         return NEVER if self.number else max(self._paused_until_ms, 0 if self._running else self._due_ms())
 
     def run(self, now: int) -> None:
@@ -78,7 +80,7 @@ class Job:
         self._failures += 1
 
     def cancel(self) -> None:
-        """End the operation. Its last request may still be carried out."""
+        """Abandon the running operation. etcd may still execute its last request."""
         if self._running is not None:
             self._running[0].close()
         self._running, self.number, self.problem = None, 0, ""

@@ -1,4 +1,4 @@
-"""A member without a disk, whose log is in etcd. Sans-I/O."""
+"""The kernel of a diskless member, whose log is stored in etcd. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -42,18 +42,20 @@ _REFUSED: Final = {
 _ALLOWED: Final = {number for number in COMMANDS if (0, number) not in _REFUSED} - {
     Transactions.decide.number
 }
-"""Commands that need no closer look."""
+"""The commands that are always allowed, so their content need not be inspected."""
 
 
 class EtcdKernel(MemberKernel):
     """
-    Its effects never concern a disk. `log` has the requests for etcd.
+    The kernel of a member whose log is stored in etcd.
+
+    It never produces disk effects. The driver collects the requests for etcd from the `log` attribute instead.
 
     Args:
-        settings: With this member's name and endpoint.
+        settings: The member's settings, with its name and endpoint filled in.
 
     Attributes:
-        run_id: Takes the place of the disk id in handshakes.
+        run_id: A random id for this run, which is used instead of the disk id in handshakes.
     """
 
     log: EtcdLog
@@ -81,7 +83,8 @@ class EtcdKernel(MemberKernel):
             timing=settings.timing,
             tuning=settings.tuning,
             limits=limits or Limits(),
-            # With an id in place of the cluster's, so that it enters at once: `EtcdLog` finds or founds the cluster.
+            # A placeholder cluster id lets the member start immediately. `EtcdLog` then finds or creates the real
+            # cluster.
             identity=DiskIdentity(FORMAT_VERSION, settings.node, self.run_id, settings.cluster, b"etcd", ()),
             recovered=None,
             snapshot=(),
@@ -125,7 +128,7 @@ class EtcdKernel(MemberKernel):
             self._tell_status(self._now)
 
     def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
-        """Drop them: only etcd says who is a member."""
+        """Ignore messages from an unknown node, because membership is determined only by etcd."""
 
     def _answers(self, name: str) -> bool:
         return name == self.node_id or self.can_reach(name)
@@ -134,14 +137,19 @@ class EtcdKernel(MemberKernel):
         return True  # no member is ever removed
 
     def _reconfigure(self, now: int) -> None:
-        """Do nothing: the members have no votes."""
+        """Do nothing, because members that use etcd do not vote and so have no Raft configuration."""
 
     def begin_close(self, now: int, deadline_ms: int) -> None:
         self.gossip.seal()
         super().begin_close(now, deadline_ms)
 
     def has_left(self, now: int) -> bool:
-        """Invariant: a member leaves its eventual maps to etcd or to the leader. Another follower may be closing, too."""
+        """
+        Return True once this closing member can stop, or its deadline for closing has passed.
+
+        Invariant: a member first hands its eventual maps to etcd or to the leader. Another follower is not enough,
+        because it may be closing too.
+        """
         self._are_maps_kept |= self._is_closing and self.gossip.is_kept_by(self.log.leader)
         if now >= self._close_deadline:
             if not self._are_maps_kept:

@@ -1,8 +1,9 @@
 """
-The keys that encrypt and authenticate what a cluster stores in etcd. Sans-I/O.
+The keys that encrypt and authenticate everything a cluster stores in etcd. Sans-I/O.
 
-Values are sealed with random *data keys*. etcd has a copy of these for each secret of the members, sealed with that secret.
-So a change of the secret rewrites one value, and members with the old and the new secret read the same log.
+Values are sealed with random *data keys*. etcd holds one copy of the data keys for each of the members' secrets, sealed
+with that secret. Rotating the secret therefore rewrites just one value, and members with the old and the new secret can
+read the same log.
 
 Disk: see docs/internals/formats-disk.md.
 """
@@ -24,11 +25,14 @@ __all__ = ["DamagedValue", "Keyring", "damaged"]
 
 FORMAT_VERSION: Final = 1
 _SALT_SIZE: Final = 16
-_NONCE: Final = bytes(12)  # each value has a key of its own
+_NONCE: Final = bytes(12)  # a fixed nonce is safe because each value has its own key
 
 
 class DamagedValue(StorageCorrupt):
-    """Another program has changed a key. A member that runs already waits until the value is back."""
+    """
+    One of the cluster's keys in etcd was modified by another program. A running member waits for the value to be
+    restored.
+    """
 
 
 def damaged(key: bytes) -> DamagedValue:
@@ -40,10 +44,12 @@ def damaged(key: bytes) -> DamagedValue:
 
 class Keyring:
     """
+    The data keys with which a member encrypts and authenticates the values that it stores in etcd.
+
     Attributes:
-        value: The keyring as etcd has it; b"" until it is read.
-        cluster_uuid: It is stored with the data keys.
-        secret_ids: Of this member's secrets.
+        value: The encoded keyring as stored in etcd, or b"" until it has been read.
+        cluster_uuid: The cluster's id, which is stored together with the data keys.
+        secret_ids: The ids of this member's secrets.
     """
 
     def __init__(self, keys: ClusterKeys, random_bytes: Callable[[int], bytes]) -> None:
@@ -59,11 +65,11 @@ class Keyring:
 
     def read(self, value: bytes) -> None:
         """
-        Take the keyring that etcd has.
+        Load the data keys from `value`, the encoded keyring that was read from etcd.
 
         Raises:
-            StartError: This member has no secret for it, or is too old.
-            DamagedValue: It is damaged.
+            StartError: None of this member's secrets opens the keyring, or it was written by a newer version.
+            DamagedValue: The keyring is damaged.
         """
         if value == self.value:
             return
@@ -88,14 +94,15 @@ class Keyring:
         self.value, self._copies = value, copies
 
     def first(self, cluster_uuid: bytes) -> bytes:
-        """The keyring of a new cluster."""
+        """Return the encoded keyring for a new cluster, containing one random data key."""
         return self._encode(cluster_uuid, [self.random_bytes(32)], {})
 
     def revised(self, secrets_of_members: Collection[Collection[bytes]]) -> bytes:
         """
-        The keyring as it should be: each secret of this member opens it, and no secret that all members have given up.
+        Return the encoded keyring that etcd should hold, given the ids of the secrets that the members currently use.
 
-        A new data key then hides all later values from that secret.
+        Each of this member's secrets can open the result. Once all members have given up a secret, its copy is removed
+        and a new data key is added, so that the retired secret cannot decrypt later values.
         """
         own = set(self.secret_ids)
         has_retired = not own.union(*secrets_of_members).issuperset(self._copies)
@@ -111,13 +118,15 @@ class Keyring:
         return bytes([FORMAT_VERSION]) + cbor.encode(others | own)
 
     def seal(self, key: bytes, data: bytes) -> bytes:
-        """Make a value for this key of etcd. No two values are equal."""
+        """Encrypt and authenticate `data` for storage under the etcd key `key`. Every call returns a different value."""
         return len(self._data_keys).to_bytes(2) + self._seal(self._data_keys[-1], key, data)
 
     def open(self, key: bytes, value: bytes) -> bytes:
         """
+        Verify and decrypt a `value` that was read from the etcd key `key`.
+
         Raises:
-            DamagedValue: No member has made this value for this key.
+            DamagedValue: The value was not sealed by a member for this key.
         """
         try:
             return _open(self._data_keys[int.from_bytes(value[:2]) - 1], key, value[2:])
@@ -125,7 +134,7 @@ class Keyring:
             raise damaged(key) from None
 
     def is_authentic(self, key: bytes, value: bytes) -> bool:
-        """Whether a member has made this value for this key."""
+        """Return True if `value` was sealed by a member of this cluster for the etcd key `key`."""
         try:
             self.open(key, value)
         except DamagedValue:

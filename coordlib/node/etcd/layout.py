@@ -1,11 +1,11 @@
 """
-What a cluster keeps under its prefix in etcd. Sans-I/O.
+The keys that a cluster stores under its prefix in etcd. Sans-I/O.
 
 =====================  =========================================================================================
-closed                 a text for people. While it is there, no member runs
+closed                 a message for the operator. No member runs while this key exists
 cluster                the `Keyring`
-leader                 the `LeaderEntry`. It ends with that member's lease
-members/<name>         a `MemberEntry`. It ends with that member's lease
+leader                 the `LeaderEntry`. It is deleted when that member's lease expires
+members/<name>         a `MemberEntry`. It is deleted when that member's lease expires
 records/<number>       the log. A record is a batch of entries, or a piece of one large entry
 replica, replica/...   the eventual maps, as an `Archive`
 state, state/...       the newest snapshot, as an `Archive`
@@ -32,7 +32,7 @@ __all__ = ["Archive", "EtcdGen", "LeaderEntry", "MemberEntry", "Position", "cut"
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
-"""An operation of several steps. It yields requests, and gets their replies, but never `Failed`."""
+"""An etcd operation with several steps, written as a generator that yields requests and receives their successful replies."""
 
 CLOSED: Final = b"closed"
 CLUSTER: Final = b"cluster"
@@ -45,25 +45,28 @@ TAIL: Final = b"tail"
 VOTES: Final = b"votes/"
 
 HEAD: Final = (GetOp(CLOSED), GetOp(CLUSTER), GetOp(LEADER), GetOp(MEMBERS, b"members0"))
-"""Reads whether there is a cluster, and who runs it. "0" is the character after "/"."""
+"""The reads that show whether a cluster exists and which members run it. In ASCII, "0" is the character after "/"."""
 
 PIECE_SIZE_BYTES: Final = 256 * 1024
-"""A request has one piece at most. By default, etcd refuses requests above 1.5 MiB."""
+"""The maximum size of a piece. A request carries at most one, because etcd rejects requests over 1.5 MiB by default."""
 
-PIECES_READ_MAX: Final = 8  # of an archive, in one request
+PIECES_READ_MAX: Final = 8  # the number of an archive's pieces that one request reads
 TAG_SIZE: Final = 16
 _POSITION: Final = struct.Struct(">Q16s")
 
 
 class MemberEntry(NamedTuple):
-    run_id: bytes  # random, for each start
+    run_id: bytes  # chosen at random on each start
     endpoint: str
     lease: int
     secret_ids: Sequence[bytes]
 
 
 def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, MemberEntry]:
-    """The members among these keys, by name. Keys that no member has written are left out."""
+    """
+    Return the member entries among the keys in `found`, by member name. Keys that were not written by a member are
+    skipped.
+    """
     return {
         key.removeprefix(MEMBERS).decode(): MemberEntry(*cbor.decode(keyring.open(key, value))[:4])
         for key, value in found.items()
@@ -74,14 +77,19 @@ def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, Memb
 class LeaderEntry(NamedTuple):
     name: str = ""
     run_id: bytes = b""
-    term: int = 0  # 0: the last leader has chosen this member, which has yet to begin its term
+    term: int = 0  # 0 if the previous leader chose this member, but its term has not begun yet
 
 
 class Position(NamedTuple):
-    """The place after a record. The next record has it in its seal, so a position stands for the whole log before it."""
+    """
+    The position just after a record in the log.
+
+    Each record includes the previous position in its sealed content, so a position identifies the entire log up to that
+    point.
+    """
 
     number: int = 0
-    tag: bytes = bytes(TAG_SIZE)  # the end of the record's sealed value
+    tag: bytes = bytes(TAG_SIZE)  # the last bytes of the record's sealed value
 
     def after(self, value: bytes) -> Position:
         return Position(self.number + 1, value[-TAG_SIZE:])
@@ -101,25 +109,26 @@ def record_key(number: int) -> bytes:
 
 
 def cut(data: bytes, size_bytes: int) -> Iterator[tuple[bytes, bool]]:
-    """Yield each piece, and whether it is the last one."""
+    """Split `data` into pieces of at most `size_bytes`, and yield (piece, is_last) for each."""
     for begin in range(0, len(data), size_bytes):
         yield data[begin : begin + size_bytes], begin + size_bytes >= len(data)
 
 
 class Archive:
     """
-    A list of blocks that is too large for one transaction, and yet changes at one moment.
+    A list of blocks in etcd that is too large for a single transaction, but is still updated atomically.
 
-    The pieces of the blocks go into a folder with a random name. Then the *label* names the folder, and counts its pieces.
-    The folder before it stays until the next one is begun: members may still read it.
+    The blocks are split into pieces, which are written to a folder with a random name. A *label* is then written, which
+    names the folder and gives the number of pieces. The previous folder is kept until another one is started, because
+    members may still be reading it.
 
-    Invariant: each write requires the label from before it. So a request that arrives late, or twice, changes nothing.
+    Invariant: every write is conditional on the previous label, so a request that arrives late or twice has no effect.
 
     Attributes:
-        label: As etcd has it; b"": there is none.
-        version: Counts the labels.
-        count, size_bytes: Of the pieces.
-        notes: What the writer has added to the label.
+        label: The label as stored in etcd, or b"" if there is none.
+        version: A number that increases with each new label.
+        count, size_bytes: The number of pieces, and their total size.
+        notes: Extra values that the writer stored in the label.
     """
 
     def __init__(self, key: bytes, keyring: Keyring, piece_size_bytes: int = PIECE_SIZE_BYTES) -> None:
@@ -131,7 +140,7 @@ class Archive:
         self._size_bytes = piece_size_bytes
 
     def take(self, label: bytes) -> int:
-        """Take a label, unless a later one is known. Returns its version."""
+        """Adopt a `label` that was read from etcd, unless a newer one is already known. Return the version of `label`."""
         if label == self.label:
             return self.version
         if not label:
@@ -143,7 +152,10 @@ class Archive:
         return int(version)
 
     def read_gen(self, take: Callable[[bytes], None]) -> EtcdGen[bool]:
-        """Give each block to `take`. Returns False if newer folders have replaced this one meanwhile."""
+        """
+        Read the archive, and call `take` with each block. Return False if the archive was replaced before it was fully
+        read.
+        """
         label, folder, count = self.label, self._folder, self.count
         block = b""
         for first in range(0, count, PIECES_READ_MAX):
@@ -172,10 +184,12 @@ class Archive:
         is_added: bool = False,
     ) -> EtcdGen[bool]:
         """
-        Replace all blocks, or add some. Returns False if the guard or the label has changed.
+        Replace the archive's content with `blocks`, or append them if `is_added` is true.
+
+        Return False if `guard` no longer holds, or if another writer has changed the label.
 
         Args:
-            also: Happens together with the change of the label.
+            also: Extra operations to perform in the same transaction that updates the label.
         """
         conditions, seal = (guard, Compare(self._key, self.label)), self._keyring.seal
         version, folder, count, size_bytes = self.version + 1, self._folder, self.count, self.size_bytes
@@ -199,7 +213,7 @@ class Archive:
         return bool(reply.is_done)
 
     def _sweep(self, kept: list[bytes]) -> Iterator[DeleteOp]:
-        """Delete all other folders. "0" is the character after "/"."""
+        """Return the operations that delete all of the archive's folders except those in `kept`, which must be sorted."""
         return map(
             DeleteOp, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"]
         )

@@ -1,19 +1,22 @@
 """
-An `OrderedLog` that etcd keeps. Sans-I/O: it emits `requests`, and takes their replies.
+An `OrderedLog` that is stored in etcd. Sans-I/O: it emits `requests` and consumes their replies.
 
-A member *looks* at etcd with one linearizable read: who is there, who leads, and the next records. It does so at intervals,
-when its watch reports a change, and after each write that was refused or got no answer. Then it does what is missing::
+A member *polls* etcd with a single linearizable read that returns the members, the leader and the next records. It
+polls at regular intervals, when its watch reports a change, and after any write that was refused or went unanswered. It
+then takes whichever of these steps is next::
 
     no cluster ──found──▶ behind ──load, read──▶ current ──register──▶ follower ──campaign──▶ leader
 
-Invariant: a record is written only if `tail` is the position that its writer has read up to. So the log has no gap and no
-fork, and a request that arrives late or twice changes nothing.
+Invariant: a record is written only if `tail` equals the position that the writer has read up to. The log therefore has
+no gaps or forks, and a request that arrives late or twice has no effect.
 
-Invariant: `leader` gets a new term only together with the first record of that term. So a leader has read all earlier entries.
+Invariant: `leader` gets a new term only together with the first record of that term, so a leader has read all earlier
+entries.
 
-Invariant: a leader writes, and confirms reads, only if `leader` still has its value. No safety rests on clocks or leases.
+Invariant: a leader writes, and confirms reads, only if `leader` still holds its value. Safety never depends on clocks
+or leases.
 
-While etcd is full, a leader refuses new entries, and goes on confirming reads. So sessions stay alive.
+While etcd is full, the leader refuses new entries but continues to confirm reads, so sessions stay alive.
 """
 
 from __future__ import annotations
@@ -76,33 +79,43 @@ from coordlib.raft.messages import Entry, EntryKind
 __all__ = ["EtcdLog"]
 
 LEASE_SECONDS_MIN: Final = 2
-"""With its default settings, etcd gives no shorter lease."""
+"""The shortest lease that etcd grants with its default settings."""
 
 LOOK_MS: Final = 500
 BUSY_LOOK_MS: Final = 250
-"""While the log grows, a follower looks so often. It watches the records only if somebody waits for news: that costs more."""
+"""
+A follower's polling interval while the log grows. Watching records costs more, so it is done only if a client is
+waiting.
+"""
 
 RECORDS_READ_MIN: Final = 8
 RECORDS_READ_MAX: Final = 128
-"""In one look. The number doubles with each answer, and begins anew after a failure: the reply may have been too large."""
+"""
+The most records to read in one poll. The limit doubles with each reply, and is reset after a failure in case it was too
+high.
+"""
 
 RECORDS_DROPPED_MAX: Final = 1000
-"""In one request: all other writes to etcd wait meanwhile."""
+"""The most records to delete in one request, because a deletion blocks all other writes to etcd."""
 
 SNAPSHOT_RATIO_MAX: Final = 4
-"""Snapshots write at most so many times as much as the log. etcd keeps each one until its next compaction."""
+"""The maximum ratio of snapshot bytes to log bytes written. etcd keeps every snapshot until its next compaction."""
 
 WARN_EVERY_MS: Final = 60_000
 
 _EMPTY: Final = b"(empty)"
-"""Stands for an empty value, which only another program writes. Here, b"" means that there is no such key."""
+"""
+A placeholder for an empty value, which only another program would write. In this module, b"" means that a key is
+absent.
+"""
 
 
 class EtcdLog:
     """
-    See `OrderedLog` for what a group uses, and `ReplicatedLog` for what a kernel uses.
+    A replicated log that uses etcd, rather than Raft, to order entries and to elect a leader.
 
-    The driver sends what `take_requests` returns, and gives the replies to `replied`.
+    It implements `OrderedLog` for the group and `ReplicatedLog` for the kernel. The driver sends the requests that
+    `take_requests` returns, and passes their replies to `replied`.
     """
 
     def __init__(
@@ -141,15 +154,15 @@ class EtcdLog:
         self.receive = peers.receive
 
         # Reading.
-        self._look_ms = 0  # when the next look is due
-        self._looked_ms = self._led_ms = now  # when a look was last answered, and when it found a leader
-        self._revision = 0  # of etcd, at the last look
+        self._look_ms = 0  # when the next poll is due
+        self._looked_ms = self._led_ms = now  # when a poll was last answered, and last found a leader
+        self._revision = 0  # etcd's revision at the last poll
         self._records_read_max = RECORDS_READ_MIN
-        self._unsaved_bytes = 0  # of the records since the last snapshot
+        self._unsaved_bytes = 0  # the size of the records since the last snapshot
         self._must_load = False
-        self._watch = (0, False)  # its number, and whether it includes the records
+        self._watch = (0, False)  # the watch's request number, and whether it includes the records
         self._watched: list[Item] = []
-        # Being a member.
+        # Membership.
         self._lease = self._renew_ms = 0
         self._lease_ms = 1000 * max(LEASE_SECONDS_MIN, -(-settings.timing.election_ms_max // 1000))
         self._has_joined = self._is_leaving = False
@@ -160,9 +173,9 @@ class EtcdLog:
         self._reads: list[object] = []
         self._snapshot: tuple[list[Any], SnapshotSource] | None = None  # notes for the label, and the state
         self._successor = ""
-        self._reached_ms = now  # when this member last followed, or reached half of the members
+        self._reached_ms = now  # when this member was last a follower, or could reach half of the members
         self._maps_ms = 0  # when the eventual maps may be saved next
-        self._maps_owed = 0  # the change of them that must be saved before this leader goes
+        self._maps_owed = 0  # the last change to the maps that must be saved before resigning
 
         self._requests: list[tuple[int, EtcdRequest]] = []
         self._replies: list[tuple[int, EtcdReply]] = []
@@ -232,7 +245,12 @@ class EtcdLog:
     voters = ()
 
     def successors(self, index: int) -> dict[str, int]:
-        """Each member has caught up before it registered, and reads the rest from etcd."""
+        """
+        Return the members that could take over as leader, each mapped to `index`.
+
+        Every connected member qualifies, because it caught up before registering and can read any newer entries from
+        etcd.
+        """
         return dict.fromkeys(self._peers.connected(), index) if self.is_leader else {}
 
     def transfer_leadership(self, name: str) -> None:
@@ -240,7 +258,11 @@ class EtcdLog:
             self._successor, self._maps_owed = name, self._maps.replica.log.last
 
     def leave(self) -> bool:
-        """Give up the lease, and with it the name and the leadership. Returns whether nothing is left to wait for."""
+        """
+        Start giving up this member's lease, which frees its name and any leadership that it holds.
+
+        Return True once the lease is gone, or the attempt to revoke it has failed.
+        """
         if not self._is_leaving:
             self._is_leaving, self._maps_owed = True, self._maps.replica.log.last
         return not self._lease or self._lease_job.problem != ""
@@ -265,28 +287,36 @@ class EtcdLog:
 
     @property
     def _cut_off_ms(self) -> int:
-        """Without an answer of etcd until then, this member knows no leader. Callers then try other members."""
+        """The time at which this member forgets the leader unless etcd has answered, so that clients try other members."""
         return self._looked_ms + LOOK_MS + self._lease_ms if self.leader else NEVER
 
     def remind(self) -> None:
-        """Once a second. etcd keeps a leader that most members cannot reach, so that leader hands over by itself."""
+        """
+        Repeat unanswered announcements, and hand over the leadership if most members are unreachable. Call this once a
+        second.
+
+        The leader has to step down voluntarily in that case, because etcd would keep it in place.
+        """
         peers = self._peers
         peers.remind()
         missed = sorted(peers.members.keys() - {self.node_id, *peers.connected()})
         if not self.is_leader or 2 * len(missed) <= len(peers.members):
             self._reached_ms = self._now
-        elif self._now - self._reached_ms >= 2 * self._lease_ms:  # crashed members are gone by then
+        # Crashed members' leases have expired by then.
+        elif self._now - self._reached_ms >= 2 * self._lease_ms:
             text = f"this member cannot reach {', '.join(missed)}, so it hands over the leadership"
             self._out.say(logging.WARNING, "leader.transfer", text)
             self.transfer_leadership(missed[self.term % len(missed)])
 
     def tick(self, now: int) -> None:
-        """Only note the time: `advance` takes the replies before anything is due."""
+        """Record the current time. Due work is left to `advance`, so that pending replies are processed first."""
         self._now = now
 
     def advance(self, now: int) -> bool:
         """
-        Take the replies, and begin what is due. Returns False: it leaves no effects that need another call.
+        Process the queued replies from etcd, and start any jobs that are due.
+
+        Always return False, because there is never any remaining work that needs another call.
 
         Raises:
             StartError, FatalError: This member must stop.
@@ -321,7 +351,7 @@ class EtcdLog:
             self._watch = (
                 0,
                 self._watch[1],
-            )  # the next look reads what it has missed, and begins another one
+            )  # the next poll reads what was missed, and starts a new watch
         elif len(self._watched) < RECORDS_READ_MAX:
             self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
@@ -363,7 +393,10 @@ class EtcdLog:
             yield from self._resign_gen()
 
     def _take_watched(self) -> None:
-        """Take the next records. Anything else is a reason to look: no decision rests on the watch."""
+        """
+        Apply the new records that the watch delivered. Any other change only triggers a poll, since no decision relies
+        on the watch.
+        """
         items, self._watched = self._watched, []
         for key, value in items:
             if RECORDS < key < self._records.next_key:
@@ -395,7 +428,7 @@ class EtcdLog:
 
     def _look_gen(self) -> EtcdGen[None]:
         records, first = self._records, self._records.position.number + 1
-        self._look_ms = NEVER  # until the reply, unless there is a reason to look again
+        self._look_ms = NEVER  # until the reply arrives, unless something triggers another poll
         versions = (self._state.version, self._maps.archive.version)
         next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
@@ -428,7 +461,10 @@ class EtcdLog:
                 yield from self._campaign_gen(value)
 
     def _check_cluster_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
-        """Returns whether etcd has the cluster. If there has never been one, it is founded."""
+        """
+        Return True if the keys in `found` show that this member's cluster exists in etcd. Create it if it has never
+        existed.
+        """
         keyring, known = self._keyring, self._keyring.cluster_uuid
         if CLOSED in found:
             raise StartError(f"this cluster in etcd is closed: {found[CLOSED].decode(errors='replace')}")
@@ -457,7 +493,10 @@ class EtcdLog:
         return True
 
     def _clear_gen(self, found: dict[bytes, bytes]) -> EtcdGen[None]:
-        """Delete what another program has put at a key that this member needs. It is as if a lease had ended."""
+        """
+        Delete any value that another program has put in the leader key or this member's key, as if its lease had
+        expired.
+        """
         for key in (LEADER, MEMBERS + self.node_id.encode()):
             if key in found and not self._keyring.is_authentic(key, found[key]):
                 value = found.pop(key)
@@ -466,7 +505,11 @@ class EtcdLog:
                 yield Txn(() if value == _EMPTY else (Compare(key, value),), (DeleteOp(key),))
 
     def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:
-        """etcd has lost data. Leave a note there: members that start later could not notice it."""
+        """
+        Mark the cluster as closed because etcd has lost data, and raise StorageCorrupt.
+
+        The mark is needed because members that start later would be unable to detect the loss.
+        """
         text = (
             f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no member "
             "runs while the key 'closed' is under its prefix. See docs/operate/etcd.md"
@@ -477,10 +520,10 @@ class EtcdLog:
 
     def _read_gen(self, found: dict[bytes, bytes], versions: tuple[int, int]) -> EtcdGen[bool]:
         """
-        Take the records and labels of a look. Returns whether this member has everything now.
+        Process the records and archive labels that a poll returned, and return True if this member is now up to date.
 
         Args:
-            versions: Of both archives, before the look.
+            versions: The versions of the snapshot archive and the eventual maps' archive before the poll.
         """
         records, tail = self._records, Position.decode(found.get(TAIL, b""))
         is_cut_off = tail.number > records.position.number and records.next_key not in found
@@ -492,7 +535,7 @@ class EtcdLog:
             while is_same_history and records.next_key in found:
                 key = records.next_key
                 if records.position == tail and not self._keyring.is_authentic(key, found[key]):
-                    break  # it is no part of the log, and the next record replaces it
+                    break  # not part of the log; the next record will overwrite it
                 is_same_history = self._take_record(found[key])
         if not is_same_history or (tail.number <= records.position.number and tail != records.position):
             yield from self._close_gen("an older backup of etcd was restored", found[CLUSTER])
@@ -510,7 +553,10 @@ class EtcdLog:
         return member is not None and (member.run_id, member.lease) == (self._peers.run_id, self._lease)
 
     def _register_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
-        """Let etcd know this member and its secrets. Returns whether it did so already."""
+        """
+        Register this member and its secrets in etcd, one write per call. Return True if the registration was already
+        complete.
+        """
         keyring, peers, key = self._keyring, self._peers, MEMBERS + self.node_id.encode()
         if peers.namesake is not None:
             return False
@@ -544,7 +590,12 @@ class EtcdLog:
     # -- leadership ----------------------------------------------------------------------------------------
 
     def _campaign_gen(self, present: bytes) -> EtcdGen[None]:
-        """Begin a new term. If the reply is lost, the next look finds this member's name, and it begins another one."""
+        """
+        Try to become the leader by writing the leader key together with the first record of a new term.
+
+        If the reply is lost, the next poll finds this member's name in the leader key, and the member starts another
+        term.
+        """
         term, backlog = self._records.term + 1, Backlog(self._records.index, PIECE_SIZE_BYTES)
         backlog.add(b"")
         value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(self.node_id, self._peers.run_id, term)))
@@ -572,7 +623,10 @@ class EtcdLog:
         return self.is_handing_over and not self.committed and self._maps.saved >= self._maps_owed
 
     def _resign_gen(self) -> EtcdGen[None]:
-        """Pass `leader` on to the successor and its lease, so that no other member campaigns."""
+        """
+        Step down, and assign the leader key to the successor under the successor's lease, so that no other member
+        campaigns.
+        """
         name, member = self._successor, self._peers.members.get(self._successor)
         self._become_follower()
         self._look_ms = 0
@@ -581,11 +635,11 @@ class EtcdLog:
             yield Txn((self._guard,), (PutOp(LEADER, value, member.lease),))
 
     def _confirm_gen(self) -> EtcdGen[None]:
-        count = len(self._reads)  # later ones need a later request
-        # With an operation: etcd answers a transaction without any from its local state.
+        count = len(self._reads)  # reads that arrive later need a later request
+        # Include an operation, because etcd answers an empty transaction from its local state.
         reply = yield Txn((self._guard,), (GetOp(TAIL),))
         if reply.is_done:
-            # If etcd has the batch in flight, a follower may have read it before this leader hears that it is there.
+            # If etcd already has the batch in flight, a follower may have read it before this leader gets the reply.
             is_in_etcd = reply.items != (Item(TAIL, self._records.position.encode()),)
             index = self._backlog.sent_index if is_in_etcd else self._records.index
             self.confirmed += [(read, index) for read in self._reads[:count]]
@@ -631,7 +685,8 @@ class EtcdLog:
         state.close()
         self._note_snapshot()
         if before:
-            # The records since the snapshot before stay: for members that are a little behind, or are loading that one.
+            # Keep the records since the previous snapshot, for members that are slightly behind or are still loading
+            # it.
             yield from self._drop_gen(before[2] + 1)
         self._snapshot, self._look_ms = None, 0
 
@@ -641,12 +696,12 @@ class EtcdLog:
             self._unsaved_bytes = 0
 
     def _drop_gen(self, end: int) -> EtcdGen[None]:
-        """Delete the records before this number."""
+        """Delete the log records whose numbers are below `end`."""
         reply = yield Txn((), (GetOp(RECORDS, record_key(end), limit=1),))
         if not reply.items:
             return
         digits = re.fullmatch(rb"[0-9a-f]{16}", reply.items[0].key.removeprefix(RECORDS))
-        first = int(digits[0], 16) if digits else end - 1  # another program has written that key
+        first = int(digits[0], 16) if digits else end - 1  # the key may belong to another program
         for number in reversed(range(end, first, -RECORDS_DROPPED_MAX)):
             yield Txn((self._guard,), (DeleteOp(RECORDS, record_key(number)),))
 
@@ -670,7 +725,7 @@ class EtcdLog:
         if not (yield from self._maps.save_gen(self._guard)):
             self._look_ms = 0
 
-    # -- for people ----------------------------------------------------------------------------------------
+    # -- diagnostics ---------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
         problems = list(filter(None, dict.fromkeys([self._refusal, *(job.problem for job in self._jobs)])))

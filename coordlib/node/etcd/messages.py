@@ -1,10 +1,11 @@
 """
-The Protocol Buffers of etcd's API, as far as a member uses them, and their translation from and to `requests`.
+The Protocol Buffers messages for the part of etcd's API that a member uses, and their conversion to and from
+`requests`.
 
-The classes are made at run time, in a pool of their own. Generated code would dictate the application's version of protobuf,
-and collide with that of other etcd clients.
+The classes are created at run time in a private descriptor pool. Generated code would dictate the application's version
+of protobuf, and would conflict with the generated code of other etcd clients.
 
-Source: rpc.proto and kv.proto of etcd 3.4. Messages of the same shape share one class here.
+Source: rpc.proto and kv.proto of etcd 3.4. Messages that have the same shape share one class here.
 """
 
 from __future__ import annotations

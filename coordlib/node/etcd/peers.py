@@ -1,8 +1,9 @@
 """
-The members of a cluster in etcd: whoever has a key under `members/`. Sans-I/O.
+Tracks the members of a cluster in etcd, which are the processes that have a key under `members/`. Sans-I/O.
 
-Each member learns of another one at its own time, and drops its messages until then. So a peer is trusted only after its
-announcement, which shows that both know each other. The id of a run takes the place of the disk id.
+Members discover each other at different times, and drop messages from members that they have not discovered yet. A peer
+is therefore trusted only after its announcement arrives, which shows that the discovery is mutual. The run id is used
+in place of the disk id.
 """
 
 from __future__ import annotations
@@ -23,11 +24,13 @@ __all__ = ["EtcdPeers"]
 
 class EtcdPeers:
     """
+    The other members that are registered in etcd, and the exchange of announcements with them.
+
     Args:
-        on_met: Called with a member that may have dropped earlier messages, and takes them from now on.
+        on_met: Called with the name of a member that now accepts our messages, but may have dropped earlier ones.
 
     Attributes:
-        members: As of the last look at etcd.
+        members: The registered members, as of the last poll of etcd.
     """
 
     def __init__(self, peers: Peers, keyring: Keyring, out: Effects, on_met: Callable[[str], None]) -> None:
@@ -43,7 +46,7 @@ class EtcdPeers:
         membership.replace([self._record])
 
     def take(self, found: Mapping[bytes, bytes]) -> None:
-        """Take the members among the keys of a look."""
+        """Update the list of members from `found`, the keys and values returned by a poll of etcd."""
         self._peers.is_formed = True
         values = {key: value for key, value in found.items() if key.startswith(MEMBERS)}
         if values == self._values:
@@ -63,7 +66,7 @@ class EtcdPeers:
 
     @property
     def namesake(self) -> MemberEntry | None:
-        """Another process that has this member's name."""
+        """The entry of another process that is registered under this member's name, or None if there is none."""
         member = self.members.get(self._record.name)
         return member if member is not None and member.run_id != self.run_id else None
 
@@ -75,7 +78,7 @@ class EtcdPeers:
         self._announce(name, wants_answer=True)
 
     def peer_down(self, name: str) -> None:
-        """Do nothing: only etcd says that a member is gone."""
+        """Do nothing, because a member counts as gone only when its key disappears from etcd."""
 
     def remind(self) -> None:
         for name, peer in self._peers.known.items():

@@ -1,8 +1,8 @@
 """
-Turns entries into the records of a log in etcd, and back. Sans-I/O.
+Converts log entries to and from the records that are stored in etcd. Sans-I/O.
 
-Disk: a record is [position before it, term, piece, is it the last piece]. The pieces of a batch together are
-[index of the first entry, data of each entry]. An entry without data opens a term.
+Disk: a record is [previous position, term, piece, is_last]. Concatenated, the pieces of a batch form [index of the
+first entry, data of each entry]. An entry without data starts a term.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from coordlib.raft.messages import Entry, EntryKind
 
 __all__ = ["Backlog", "Records"]
 
-GATHER_MS: Final = 2  # about the time of one transaction
+GATHER_MS: Final = 2  # roughly the duration of one transaction
 
 
 class Records:
     """
-    The log as far as this member has read it.
+    Decodes log records from etcd into entries, and tracks how far this member has read.
 
     Attributes:
-        position, term: Of the last record.
-        index: Of the last complete entry.
-        committed: See `OrderedLog`.
+        position, term: The position and term of the last record.
+        index: The index of the last complete entry.
+        committed: The entries that are waiting to be applied. See `OrderedLog`.
     """
 
     def __init__(self, keyring: Keyring) -> None:
@@ -36,14 +36,21 @@ class Records:
         self.restart(0, 0, Position())
 
     def restart(self, index: int, term: int, position: Position) -> None:
-        """Go on after a snapshot. The batch after `position` may begin with entries that the snapshot has."""
+        """
+        Continue reading at `position` after loading a snapshot. Entries that the snapshot already covers will be
+        skipped.
+        """
         self.index, self.term, self.position = index, term, position
         self.committed.clear()
         self._pieces: list[bytes] = []
-        self._ends = deque([(index, term, position)])  # of the batches from the last applied one on
+        self._ends = deque([(index, term, position)])  # where each batch ends, from the last applied one
 
     def end_before(self, index: int) -> tuple[int, Position]:
-        """Term and position for a snapshot of this index. Earlier indexes cannot be asked for afterwards."""
+        """
+        Return the term and position of the last batch that ends at or before `index`, for use in a snapshot.
+
+        Earlier batches are forgotten, so later calls must not pass a lower index.
+        """
         while len(self._ends) > 1 and self._ends[1][0] <= index:
             self._ends.popleft()
         return self._ends[0][1:]
@@ -53,16 +60,19 @@ class Records:
         return record_key(self.position.number + 1)
 
     def seal(self, term: int, piece: bytes, is_last: bool) -> bytes:
-        """Make the next record."""
+        """Encode and encrypt `piece` as the next record of the log."""
         return self._keyring.seal(self.next_key, cbor.encode((self.position.encode(), term, piece, is_last)))
 
     def take(self, value: bytes) -> bool:
-        """Read the next record. Returns False if it belongs to another history than those before it."""
+        """
+        Decode `value` as the next record of the log. Return False if it belongs to a different history than the earlier
+        records.
+        """
         before, term, piece, is_last = cbor.read(self._keyring.open(self.next_key, value))
         if before != self.position.encode():
             return False
         if term != self.term:
-            self._pieces.clear()  # the last leader has not finished its entry
+            self._pieces.clear()  # the previous leader did not finish its entry
         self.position, self.term = self.position.after(value), term
         self._pieces.append(piece)
         if is_last:
@@ -81,12 +91,12 @@ class Records:
 
 class Backlog:
     """
-    The entries of a leader that etcd has not confirmed.
+    The entries that the leader has accepted, but that etcd has not yet confirmed.
 
     Attributes:
-        last_index: Of the newest entry.
-        sent_index: Of the newest entry that etcd may have.
-        size_bytes: Of the entries after that one.
+        last_index: The index of the newest entry.
+        sent_index: The index of the newest entry that may have reached etcd.
+        size_bytes: The total size of the entries after `sent_index`.
     """
 
     def __init__(self, index: int, piece_size_bytes: int) -> None:
@@ -100,26 +110,33 @@ class Backlog:
         return bool(self._entries or self._pieces)
 
     def due_ms(self, now: int) -> int:
-        """When to write. After a large batch, the first entry waits a moment for those of the other callers."""
+        """
+        Return when the next record should be written. After a large batch, this allows a short delay for more entries
+        to arrive.
+        """
         if self._pieces or len(self._entries) >= self._batch_count // 4:
             return 0
         self._due_ms = self._due_ms or now + GATHER_MS
         return self._due_ms
 
     def add(self, data: bytes) -> int:
-        """Returns the index."""
+        """Queue an entry with the given `data`, and return its log index."""
         self._entries.append(data)
         self.size_bytes += len(data)
         self.last_index += 1
         return self.last_index
 
     def next_piece(self) -> tuple[bytes, bool]:
-        """The content of the next record. It stays the same until `written`: an earlier attempt may still arrive."""
+        """
+        Return (piece, is_last) for the next record to write.
+
+        The result stays the same until `written` is called, because an earlier attempt to write it may still succeed.
+        """
         if not self._pieces:
             batch = [self._entries.popleft()]
             size_bytes = len(batch[0])
             while self._entries and size_bytes + len(self._entries[0]) < self._piece_size_bytes * 3 // 4:
-                batch.append(self._entries.popleft())  # the last quarter is room for the encoding
+                batch.append(self._entries.popleft())  # leave a quarter for encoding overhead
                 size_bytes += len(batch[-1])
             self._pieces += cut(cbor.encode((self.sent_index + 1, batch)), self._piece_size_bytes)
             self.sent_index += len(batch)

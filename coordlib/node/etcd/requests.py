@@ -1,10 +1,13 @@
 """
-The part of etcd's API that a member uses, as data. A client of real servers carries it out, or the simulator.
+The part of etcd's API that a member uses, expressed as data. The requests are executed by the real client or by the
+simulator.
 
-Keys are relative: the client puts the cluster's prefix before each key, and takes it off again.
+Keys are relative: the client adds the cluster's prefix to each key that it sends, and strips it from each key that it
+receives.
 
-Each request has a number. It gets exactly one reply, at the latest `Failed` after a few seconds. A `WatchRange` gets any
-number of `WatchReply` before that. The client repeats nothing, and need not keep the order of requests.
+Each request has a number and receives exactly one reply, which is `Failed` if nothing else arrives within a few
+seconds. A `WatchRange` receives any number of `WatchReply` messages before that. The client never repeats a request,
+and does not guarantee the order of requests.
 """
 
 from __future__ import annotations
@@ -32,64 +35,68 @@ __all__ = [
 
 
 class Compare(NamedTuple):
-    """A condition: the key has this value."""
+    """A condition in a transaction, which holds if `key` has the given `value`."""
 
     key: bytes
-    value: bytes  # b"": the key does not exist. No stored value is empty
+    value: bytes  # b"" means that the key must not exist; stored values are never empty
 
 
 class GetOp(NamedTuple):
-    """Read one key, or those from `key` to before `end` in ascending order."""
+    """An operation that reads one key, or all keys from `key` up to but not including `end`, in ascending order."""
 
     key: bytes
     end: bytes = b""
-    limit: int = 0  # of keys; 0: none
+    limit: int = 0  # the maximum number of keys, or 0 for no limit
 
 
 class PutOp(NamedTuple):
     key: bytes
     value: bytes
-    lease: int = 0  # the key ends with it. If it has ended already, the reply is `Failed`
+    lease: int = 0  # the key is deleted when this lease expires; if it already has, the reply is `Failed`
 
 
 class DeleteOp(NamedTuple):
-    """Delete one key, or those from `key` to before `end`."""
+    """An operation that deletes one key, or all keys from `key` up to but not including `end`."""
 
     key: bytes
     end: bytes = b""
 
 
 class Txn(NamedTuple):
-    """If all conditions hold, do all operations. Atomic and linearizable, also if it only reads. Reply: `TxnReply`."""
+    """
+    A transaction that performs all its operations if all its conditions hold. The reply is a `TxnReply`.
+
+    It is atomic and linearizable, even if it only reads.
+    """
 
     conditions: tuple[Compare, ...]
     operations: tuple[GetOp | PutOp | DeleteOp, ...]
 
 
 class GrantLease(NamedTuple):
-    """Reply: `LeaseReply`. etcd chooses its id, and may give it a longer time."""
+    """A request for a new lease. etcd chooses the lease id and may grant a longer TTL. The reply is a `LeaseReply`."""
 
     ttl_seconds: int
 
 
 class RenewLease(NamedTuple):
-    """Reply: `LeaseReply`."""
+    """A request to keep a lease alive for another TTL. The reply is a `LeaseReply`."""
 
     lease: int
 
 
 class RevokeLease(NamedTuple):
-    """End a lease, and delete its keys. Reply: `LeaseReply`, also if it had ended before."""
+    """A request to revoke a lease and delete its keys. The reply is a `LeaseReply`, even if the lease had already expired."""
 
     lease: int
 
 
 class WatchRange(NamedTuple):
     """
-    Follow the keys from `key` to before `end`, beginning with the changes of `revision`.
+    A request to watch the keys from `key` up to but not including `end`, starting with the changes made at `revision`.
 
-    It cancels the member's earlier watch, which needs no further reply. It ends with `Failed`, for example if etcd has
-    compacted the revision.
+    It cancels the member's previous watch, which need not receive a final reply. The watch ends with `Failed`, for
+    example if etcd has compacted the revision.
     """
 
     key: bytes
@@ -99,18 +106,18 @@ class WatchRange(NamedTuple):
 
 class Item(NamedTuple):
     key: bytes
-    value: bytes  # b"" in `WatchReply`: the key was deleted
+    value: bytes  # in a `WatchReply`, b"" means that the key was deleted
 
 
 class TxnReply(NamedTuple):
-    revision: int  # of the whole store, after the transaction
-    is_done: bool  # the conditions held
-    items: tuple[Item, ...]  # of all `GetOp` operations, in their order
+    revision: int  # the revision of the whole store after the transaction
+    is_done: bool  # True if the conditions held
+    items: tuple[Item, ...]  # the results of all `GetOp` operations, in order
 
 
 class LeaseReply(NamedTuple):
     lease: int
-    ttl_seconds: int  # 0: it has ended
+    ttl_seconds: int  # 0 if the lease has expired or been revoked
 
 
 class WatchReply(NamedTuple):
@@ -118,10 +125,10 @@ class WatchReply(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """There is no answer. The request may have been carried out, or may still be."""
+    """The reply to a request that failed or timed out. etcd may have executed the request, or may still do so."""
 
-    reason: str  # for people: what happened, and what to do
-    is_final: bool = False  # only other settings can help, so a member that is starting gives up
+    reason: str  # a message that explains what happened and what to do
+    is_final: bool = False  # the settings are wrong, so a member that is starting gives up
     is_full: bool = False  # etcd has reached its quota
 
 

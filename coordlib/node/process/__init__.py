@@ -1,7 +1,7 @@
 """
-Where a member runs, and who starts it.
+The processes and threads in which members run, and the supervisors that start them.
 
-Begin with `host_supervisor`: the handles of a host start a `server`, and share it through its `directory`.
-`memory_supervisor` runs the member of `local()`. `restore` makes a directory from a backup, and `move` takes a
-stopped cluster to etcd, or back.
+Start reading at `host_supervisor`: the cluster objects on a host start one `server`, and share it through its
+`directory`. `memory_supervisor` runs the member behind `local()`. `restore` builds a data directory from a backup, and
+`move` migrates a stopped cluster to or from etcd.
 """

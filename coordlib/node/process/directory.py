@@ -1,15 +1,16 @@
 """
-How the processes of one host share one member: files in its directory.
+The files through which the processes on a host share one member.
 
-That is its `data_dir`, or a private runtime directory if the log is in etcd::
+The files are kept in the member's `data_dir`, or in a private runtime directory if the log is in etcd::
 
-    lock             locked by the process that runs the member, or that is about to start it
-    socket           where the member listens for the clients of this host
-    member.json      the `Run` of the present or last member
-    turns            locked for a moment by a process that reads or changes the attachments
-    attached-<name>  one for each `MemberVersion`. Its handles hold shared locks on it, which end with their processes
+    lock             locked by the process that is running the member, or is about to start it
+    socket           where the member listens for clients on this host
+    member.json      the `Run` record of the current or most recent member
+    turns            locked briefly by a process that reads or changes the attachments
+    attached-<name>  one per `MemberVersion`; its cluster objects hold shared locks on it until they close or their
+    process exits
 
-Invariant: a member runs only while its process holds the lock. Everything else decides only when it starts and stops.
+Invariant: a member runs only while its process holds the lock. The other files only determine when it starts and stops.
 """
 
 from __future__ import annotations
@@ -51,15 +52,18 @@ _CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_m
 @dataclass(frozen=True)
 class MemberVersion:
     """
-    The code, settings and secrets with which a handle wants the member to run. Equal versions can share a member.
+    The code, settings and secrets with which a cluster object wants the member to run.
+
+    Cluster objects with equal versions can share a member.
 
     Attributes:
-        digests: Of the code, of the handle's network, and of each setting that concerns the member.
+        digests: Hashes of the code, of the process's network, and of each setting that affects the member.
         key_ids: The public ids of the secrets.
-        is_pinned: It is that of `coordlib serve`, which no handle replaces.
-        made_ms: When the first of its handles was made, on the monotonic clock of this host.
-        has_failed: A member could not start with it.
-        claim: How likely it is that the other members can reach a member in its network. See `MemberDirectory.version_for`.
+        is_pinned: True if the version belongs to `coordlib serve`, whose member is never replaced by a cluster object.
+        made_ms: When the first cluster object with this version was created, on the host's monotonic clock.
+        has_failed: True if a member failed to start with this version.
+        claim: A rank for how likely the other members are to reach a member in this version's network. See
+            `MemberDirectory.version_for`.
     """
 
     digests: dict[str, str]
@@ -89,17 +93,17 @@ class MemberVersion:
         return self.digests.get("network") == other.digests.get("network")
 
     def differences(self, other: MemberVersion) -> str:
-        """The names of what differs, for people. "": nothing."""
+        """Return a comma-separated list of the settings in which the two versions differ, or "" if there are none."""
         names = {name for name, _ in self.digests.items() ^ other.digests.items()}
         return ", ".join(sorted(names | {"secret"} if self.key_ids != other.key_ids else names))
 
 
 def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
-    The version that the member should run: the newest one of those with the strongest claim.
+    Return the version that the member should run, which is the newest among those with the strongest claim.
 
-    Not one that shares no secret with an older one. Its member would lock the older handles out, and its secret may be wrong.
-    Nor one with which a member could not start, while there is another.
+    A version is skipped if it shares no secret with an older one, because its secret may be wrong and its member would
+    lock out the older cluster objects. A version that has failed to start is chosen only if there is no alternative.
     """
     strongest = max((version.claim for version in attached), default=0)
     entitled = [version for version in attached if version.claim == strongest]
@@ -119,10 +123,10 @@ def _digest(value: object) -> str:
 
 @cache
 def _code_digest() -> str:
-    """Of the installed coordlib. A forked child keeps that of its parent, as it keeps the parent's code."""
+    """Return a hash of coordlib's installed source files. A forked child inherits the cached value along with the code."""
     digest = hashlib.sha256()
     for path in sorted(Path(__file__).parents[2].rglob("*.py")):
-        with contextlib.suppress(FileNotFoundError):  # an installer is at work
+        with contextlib.suppress(FileNotFoundError):  # the package is being reinstalled
             digest.update(path.read_bytes())
     return digest.hexdigest()
 
@@ -130,15 +134,16 @@ def _code_digest() -> str:
 @dataclass
 class Run:
     """
-    One run of a member. Only the holder of the lock writes it.
+    The record of one run of a member process, from start to exit. Only the holder of the directory lock writes it.
 
     Attributes:
-        is_running: It has not ended by itself. If the lock is free all the same, it was killed.
-        problem: Why it has ended. "": it was asked to.
-        is_final: A restart would not help, or could do harm.
-        reported: The last problem that a handle has logged.
-        next_ms: The next run begins no earlier.
-        failures: Of the runs just before this one.
+        is_running: True until the member records its own exit. If this is True but the lock is free, the member was
+            killed.
+        problem: Why the member stopped, or "" if it was asked to stop.
+        is_final: True if a restart would not help, or could do harm.
+        reported: The last problem that a cluster object logged.
+        next_ms: The earliest time at which the next run may start.
+        failures: The number of consecutive failed runs before this one.
     """
 
     version: MemberVersion | None = None
@@ -151,7 +156,11 @@ class Run:
 
 
 class MemberDirectory:
-    """See the module's docstring. All methods may wait for the disk, and raise OSError unless they say otherwise."""
+    """
+    The directory through which the processes on a host share a member. The module docstring lists its files.
+
+    All methods may block on the disk, and raise OSError unless documented otherwise.
+    """
 
     def __init__(self, settings: MemberSettings) -> None:
         assert settings.directory is not None
@@ -161,39 +170,42 @@ class MemberDirectory:
 
     def make(self) -> None:
         """
-        Make the directory, unless it exists.
+        Create the directory if it does not exist yet.
 
         Raises:
-            StartError: It belongs to another member, or to another user.
+            StartError: The directory belongs to another member, or to another user.
         """
         settings, files = self._settings, PosixFileSystem()
         if settings.data_dir is None:
             os.makedirs(self.path, 0o700, exist_ok=True)
             if not ownership.is_private(self.path):
                 raise StartError(
-                    f"{self.path} is no private directory of this user: remove it, or set TMPDIR"
+                    f"{self.path} is not a private directory of this user: remove it, or set TMPDIR"
                 )
             return
         if problem := self.owner_problem():
             raise StartError(problem)
         count, top = place_of(settings.group)[1], self._top
         check_shards(top, count)
-        for index in range(count):  # all of them: `mark_shard` writes into that of another shard
+        # Create them all, because `mark_shard` writes into another shard's directory.
+        for index in range(count):
             files.make_directory(directory_of(top, index, count))
         if self.has_identity():
             check_identity(read_identity(files, self.path), self.path, settings.node, settings.cluster)
 
     def owner_problem(self) -> str:
-        """Return why this user must not create files in the directory, or "" if it may."""
+        """Return the reason why the current user must not create files in the directory, or "" if there is none."""
         return "" if self._settings.data_dir is None else owner_problem(self._top)
 
     def version_for(self, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
         """
-        Return the version with which a handle of this process attaches. This may wait for the name server.
+        Return the `MemberVersion` with which a cluster object in this process should attach. This may block on a DNS
+        lookup.
 
-        Containers can share the directory but not the network, and the other members reach only one of them. So a network
-        that has the member's address has a stronger claim than one that lacks it. If that does not decide, as behind NAT,
-        a network that finds another one in charge is a visitor: it runs the member only while no other network is attached.
+        Containers can share the directory without sharing a network, and the other members can reach only one of them.
+        A network that owns the member's address therefore has a stronger claim than one that does not. If that leaves a
+        tie, as it does behind NAT, the network that arrives later is a visitor, and runs the member only while no other
+        network is attached.
         """
         version, attached = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned), self.attached()
         if neighbours := [other for other in attached if other.shares_network(version)]:
@@ -214,7 +226,7 @@ class MemberDirectory:
         return os.path.exists(f"{self.path}/{IDENTITY_NAME}")
 
     def try_lock(self) -> PosixLock | None:
-        """Take the lock. None: it is taken."""
+        """Acquire the directory lock without blocking. Return None if it is already held."""
         lock = self._open(LOCK_NAME)
         if system.try_lock(lock.fileno()):
             return lock
@@ -222,7 +234,11 @@ class MemberDirectory:
         return None
 
     def has_lock(self, lock: PosixLock, version: MemberVersion | None = None) -> bool:
-        """Whether the file of the lock, or of an attachment to this version, is still in the directory."""
+        """
+        Return True if the file that `lock` refers to is still in the directory.
+
+        The file is the directory's lock file by default, or the attachment file of `version` if one is given.
+        """
         name = LOCK_NAME if version is None else ATTACHED_PREFIX + version.name
         try:
             return os.path.samestat(os.fstat(lock.fileno()), os.stat(f"{self.path}/{name}"))
@@ -230,15 +246,18 @@ class MemberDirectory:
             return False
 
     def describe_holder(self) -> str:
-        """Who has the lock, for people."""
+        """Return a description of the process that holds the directory lock, for use in error messages."""
         return describe_holder(Path(self.path, LOCK_NAME).read_bytes())
 
     def _open(self, name: str, flags: int = os.O_RDWR | os.O_CREAT) -> PosixLock:
-        with fork.starting:  # or a child could inherit a descriptor that it does not know of
+        with fork.starting:  # otherwise a forked child could inherit an untracked descriptor
             return PosixLock(os.open(f"{self.path}/{name}", flags | os.O_NOFOLLOW, 0o600))
 
     def remove_if_unused(self) -> None:
-        """With the lock: remove a runtime directory to which nobody is attached."""
+        """
+        Remove a temporary runtime directory if no cluster object is attached to it. The caller must hold the directory
+        lock.
+        """
         if self._settings.data_dir is None:
             with self._taking_turns():
                 if not self._attached():
@@ -247,7 +266,12 @@ class MemberDirectory:
     # -- the run
 
     def read_run(self) -> Run:
-        """Never raises. A damaged run looks like none. Without the lock, so may one that is being written."""
+        """
+        Return the record of the member's current or most recent run. Never raises.
+
+        An empty `Run` is returned if the record is missing or damaged. If the caller does not hold the directory lock,
+        this can also happen while the record is being written.
+        """
         try:
             with open(f"{self.path}/{RUN_NAME}", "rb") as file:
                 values = _decode(file.read())
@@ -256,7 +280,7 @@ class MemberDirectory:
             return Run()
 
     def write_run(self, run: Run) -> bool:
-        """Returns whether the disk has taken it. Never raises."""
+        """Save `run` in the directory, and return True if the write succeeded. Never raises."""
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
             with open(os.open(f"{self.path}/{RUN_NAME}", flags, 0o600), "wb") as file:
@@ -265,10 +289,14 @@ class MemberDirectory:
             return False
         return True
 
-    # -- handles
+    # -- attachments
 
     def attach(self, version: MemberVersion) -> tuple[PosixLock, bool]:
-        """Announce a handle until `detach` or the end of this process. Also returns whether it is the first of its version."""
+        """
+        Register a cluster object as a user of the member, until `detach` is called or this process exits.
+
+        Return the lock that represents the attachment, and whether it is the first attachment with this version.
+        """
         with self._taking_turns():
             lock = self._open(ATTACHED_PREFIX + version.name)
             is_first = system.try_lock(lock.fileno())
@@ -279,7 +307,11 @@ class MemberDirectory:
         return lock, is_first
 
     def detach(self, version: MemberVersion, lock: PosixLock) -> bool:
-        """Returns whether no other handle is attached. The last one of a version removes its file."""
+        """
+        Release the attachment `lock`, and return True if no other cluster object is attached.
+
+        The last cluster object with a given version also removes that version's file.
+        """
         with self._taking_turns():
             lock.release()
             attached = self._attached()
@@ -292,16 +324,24 @@ class MemberDirectory:
             _overwrite(file.fileno(), asdict(replace(version, has_failed=True)))
 
     def was_closed(self, version: MemberVersion) -> bool:
-        """Whether the last handle of this version has detached. If it was killed instead, another one may follow soon."""
+        """
+        Return True if the last cluster object with this version detached normally.
+
+        If its process was killed instead, the result is False, because a replacement process may attach soon.
+        """
         return not os.path.exists(f"{self.path}/{ATTACHED_PREFIX}{version.name}")
 
     def attached(self) -> list[MemberVersion]:
-        """The versions that have handles."""
+        """Return the versions that have at least one cluster object attached."""
         with self._taking_turns():
             return self._attached()
 
     def remove_unused_versions(self) -> None:
-        """With the lock, before a member starts: remove what killed handles have left."""
+        """
+        Remove the attachment files that killed processes left behind.
+
+        Call this before starting a member, while holding the directory lock.
+        """
         with self._taking_turns():
             for name in set(self._attached_names()) - {
                 ATTACHED_PREFIX + one.name for one in self._attached()
@@ -319,7 +359,7 @@ class MemberDirectory:
                 if not system.try_lock(lock.fileno()):
                     versions.append(MemberVersion(**_decode(os.pread(lock.fileno(), 1 << 16, 0))))
             except (ValueError, TypeError):
-                pass  # its first handle could not write it, or it is damaged
+                pass  # the file is damaged, or the first process to attach could not write it
             finally:
                 lock.release()
         return versions
@@ -327,9 +367,10 @@ class MemberDirectory:
     @contextlib.contextmanager
     def _taking_turns(self) -> Iterator[None]:
         """
-        Exclude other processes, because testing a lock means taking it for a moment, which must not look like a handle.
+        Keep other processes from reading or changing the attachments for the duration of the block.
 
-        A process that is paused here delays the others only for a while.
+        This is needed because testing a lock means holding it briefly, which another process could mistake for an
+        attachment. A process that is suspended inside the block delays the others by at most `TURN_SECONDS_MAX`.
         """
         # Any user who can read a directory can lock it. A runtime directory is private, and is removed during a turn.
         lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(TURNS_NAME)
@@ -343,7 +384,10 @@ class MemberDirectory:
 
 
 def owner_problem(data_dir: str) -> str:
-    """Return why this user must not create files in a member's directory, with the remedy, or "" if it may."""
+    """
+    Return a message that explains why the current user must not create files in `data_dir`, or "" if there is no
+    problem.
+    """
     owners = _owners(data_dir)
     for owner in owners - {os.geteuid()}:
         return (
@@ -362,7 +406,10 @@ def owner_problem(data_dir: str) -> str:
 
 
 def _owners(data_dir: str) -> set[int]:
-    """Return the owners of a member and of its shards. A directory without an identity has none yet."""
+    """
+    Return the ids of the users that own `data_dir` and its shards. A directory without an identity file has no owner
+    yet.
+    """
     shards = []
     with contextlib.suppress(OSError):
         shards = [f"{data_dir}/{name}" for name in os.listdir(data_dir) if name.startswith("shard-")]
@@ -377,7 +424,10 @@ def _owners(data_dir: str) -> set[int]:
 
 
 def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
-    """In place: a full disk still has room for that."""
+    """
+    Replace the file's content with `values`, as checksummed JSON. The file is written in place so that this works on a
+    full disk.
+    """
     data = json.dumps({**values, "checksum": crc32(json.dumps(values).encode())}).encode()
     if os.pwrite(descriptor, data, 0) < len(data):
         raise OSError("the disk is full")
@@ -385,7 +435,7 @@ def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
 
 
 def _decode(data: bytes) -> dict[str, Any]:
-    """Read what `_overwrite` has written. Raises ValueError or TypeError if it is damaged."""
+    """Parse the checksummed JSON written by `_overwrite`. Raise ValueError or TypeError if it is damaged."""
     values = dict(json.loads(data))
     if values.pop("checksum", None) != crc32(json.dumps(values).encode()):
         raise ValueError("the checksum is wrong")

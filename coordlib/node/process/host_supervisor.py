@@ -1,16 +1,18 @@
 """
-The supervisor of a member that all processes of a host share. See `node.client.supervisor`.
+The supervisor of a member that is shared by all processes on a host. See `node.client.supervisor`.
 
-The supervisors of a host agree through the member's `directory`. Whoever finds the lock free reports how the last member has
-ended, and starts the next one (`server`):
+The supervisors on a host coordinate through the member's `directory`. The first one to find the lock free reports why
+the previous member stopped, and starts the next one (see `server`):
 
-* after a regular end, at once, if its own version is the wanted one;
-* after kill -9, a failed write or a taken port, with backoff;
-* never after corruption, a removal or a violated invariant.
+* immediately after a normal exit, provided that its own version is the wanted one;
+* with backoff after kill -9, a failed write, or a port that was in use;
+* never after corruption, removal from the cluster, or a violated invariant.
 
-Only the first handle of a version ignores a backoff or a final end: somebody has started the application again.
+Only the first cluster object with a given version ignores a backoff or a permanent failure, because its arrival means
+that the application has been restarted.
 
-Invariant: a handle that has seen its member in a cluster never starts one that could form another cluster.
+Invariant: once a cluster object has seen its member in a cluster, it never starts a member that could form another
+cluster.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ __all__ = ["HostSupervisor"]
 BACKOFF_MS_MIN: Final = 100
 BACKOFF_MS_MAX: Final = 5000
 STABLE_MS: Final = 30_000
-"""After a member has run for so long, the backoff begins anew."""
+"""The backoff is reset once a member has been running for this length of time."""
 
 _KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
@@ -56,9 +58,11 @@ _EMPTIED: Final = (
 
 class HostSupervisor(Supervisor):
     """
+    Starts, watches and restarts the member that the processes on this host share.
+
     Args:
-        made_ms: When the handle was made. The member follows the newest handles.
-        make_server: Run the member on a thread, with this class. None: in a process of its own.
+        made_ms: When the cluster object was created. The member runs with the settings of the newest cluster objects.
+        make_server: A factory for a `Server` that runs the member on a thread, or None to run it in a separate process.
     """
 
     def __init__(
@@ -77,13 +81,13 @@ class HostSupervisor(Supervisor):
         self._make_server = make_server
         self._version: MemberVersion
         self._attachment: PosixLock | None = None
-        self._is_first = False  # of its version, and it has neither started nor found a member yet
-        self._server: Server | None = None  # on a thread of this process
-        self._process: _Process | None = None  # that this supervisor has started
-        self._error: CoordError | None = None  # that has ended one of these two
-        self._not_before_ms = 0  # a backoff that the directory could not record
-        self._listening: object = None  # identifies the socket to which the client was last sent
-        self._reported = ""  # the last problem that the directory could not record
+        self._is_first = False  # the first with its version, until it starts or finds a member
+        self._server: Server | None = None  # a member running on a thread of this process
+        self._process: _Process | None = None  # a member process started by this supervisor
+        self._error: CoordError | None = None  # the error that stopped `_server` or `_process`
+        self._not_before_ms = 0  # a backoff that could not be recorded in the directory
+        self._listening: object = None  # identifies the socket that the client was last told to use
+        self._reported = ""  # the last problem that could not be recorded in the directory
         self._has_compared = False
 
     def _look(self, now: int) -> bool:
@@ -108,12 +112,13 @@ class HostSupervisor(Supervisor):
 
     def _is_guest(self) -> bool:
         """
-        Whether processes of another user keep the member running: this is root's shell, or a worker that has changed its user.
+        Return True if the member is kept running by another user's processes.
 
-        Such a handle makes no files, which would lock the others out.
+        This is the case in a root shell, or in a worker that has switched users. A guest creates no files in the
+        directory, because they would lock the owner out.
 
         Raises:
-            StartError: They do not.
+            StartError: The directory belongs to another user, and no member is running in it.
         """
         problem = self._directory.owner_problem()
         if not problem:
@@ -128,7 +133,7 @@ class HostSupervisor(Supervisor):
         if self._attachment is not None and self._directory.has_lock(self._attachment, self._version):
             return
         if self.has_run and self._settings.data_dir is not None:
-            os.makedirs(self._directory.path, 0o700, exist_ok=True)  # so new workers learn that it is emptied
+            os.makedirs(self._directory.path, 0o700, exist_ok=True)  # so that new workers see it was emptied
         else:
             self._directory.make()
         is_new = self._attachment is None
@@ -138,10 +143,10 @@ class HostSupervisor(Supervisor):
         self._is_first = is_first and not (self.has_run and (self._is_inherited or not is_new))
         if not self._is_first:
             self._has_compared = self.has_run
-            self.settled.set()  # the member is only the nearest route: this handle can do without it
+            self.settled.set()  # the local member is only the nearest route, so don't wait for it
 
     def _hear(self) -> None:
-        """Notice the end of the member that this supervisor has started."""
+        """Check whether the member that this supervisor started has exited, and record its error if so."""
         is_recorded = True
         if self._process is not None and self._process.has_ended():
             self._error, is_recorded = self._process.error, self._process.is_recorded
@@ -149,7 +154,7 @@ class HostSupervisor(Supervisor):
         elif self._server is not None and self._server.should_stop():
             self._error, is_recorded = self._finish_server(self._server)
             if isinstance(self._error, StorageFailed):
-                # This process has seen the write fail, and does not open the directory again.
+                # A write has failed in this process, so it must not open the directory again.
                 self._not_before_ms = 1 << 62
                 self.final_problem = f'{self._error}. With isolation="thread", restart this process'
                 self._report_here(self.final_problem, is_final=True)
@@ -164,7 +169,7 @@ class HostSupervisor(Supervisor):
         return outcome
 
     def _take_over(self, now: int) -> None:
-        """If no member runs, report why the last one has ended, and start the next one if that is due."""
+        """If no member is running, report why the previous one stopped, and start a new one once a restart is due."""
         error, self._error = self._error, None
         lock = self._directory.try_lock()
         try:
@@ -177,7 +182,7 @@ class HostSupervisor(Supervisor):
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
             if run.is_final and not (self._is_first or self.has_run):
-                self._report_here(run.problem, is_final=True)  # those that were told may be gone
+                self._report_here(run.problem, is_final=True)  # the processes that logged it may have exited
             if self._is_emptied():
                 self._fail_start(StartError(_EMPTIED.format(self._directory.path)))
             elif error is not None:
@@ -189,7 +194,11 @@ class HostSupervisor(Supervisor):
                 lock.release()
 
     def _review(self, last: Run, error: CoordError | None) -> Run:
-        """With the lock: complete the record of the last run, and log its problem unless somebody has done so."""
+        """
+        Complete and return the record of the member's last run, and log its problem unless another process already has.
+
+        The caller must hold the directory lock.
+        """
         run = replace(last)
         if run.is_running:
             run.is_running, run.problem = False, _KILLED if error is None else str(error)
@@ -215,7 +224,7 @@ class HostSupervisor(Supervisor):
         is_failing = bool(last.problem) and not self._is_first and now < last.next_ms + STABLE_MS
         failures = last.failures + 1 if is_failing else 0
         backoff_ms = backoff(failures, BACKOFF_MS_MIN, BACKOFF_MS_MAX)
-        # Each kill is logged. Another problem is logged once for as long as it lasts.
+        # Every kill is logged. Any other problem is logged only once, however long it persists.
         reported = last.reported if is_failing and last.reported != _KILLED else ""
         run = Run(self._version, True, reported=reported, next_ms=now + backoff_ms, failures=failures)
         differences = self._version.differences(last.version or self._version)
@@ -234,7 +243,7 @@ class HostSupervisor(Supervisor):
             self._server.driver.begin()
 
     def _announce(self) -> None:
-        """Tell the client when another member listens."""
+        """Make the client reconnect if a new member has started listening on the local socket."""
         listening: object = None
         if self._settings.local_socket is None:
             listening = self._server is not None and self._server.driver.has_opened and id(self._server)
@@ -247,7 +256,12 @@ class HostSupervisor(Supervisor):
             self._client.connect_to_member()
 
     def _compare(self) -> bool:
-        """Whether the member has the version of this handle, or is going to keep another one. Warns of that."""
+        """
+        Return True once it is settled which version the member runs with.
+
+        That is the case when the member is running with this cluster object's version, or when it is going to keep a
+        different version. The latter is logged as a warning.
+        """
         if self._attachment is None:
             return False
         running, chosen = self._directory.read_run(), wanted(self._directory.attached()) or self._version
@@ -262,23 +276,25 @@ class HostSupervisor(Supervisor):
                     why = "newer processes have started it: restart this one"
                 else:
                     why = "other processes still use it: it is replaced when they have ended"
-                self.problem = f"it differs from this handle in: {differences}. {why[0].upper()}{why[1:]}"
+                self.problem = (
+                    f"it differs from this cluster object in: {differences}. {why[0].upper()}{why[1:]}"
+                )
                 text = "%s: the member of this host keeps its version, although %s"
                 log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
             self.settled.set()
         elif not running.is_running or running.version != self._version:
             return False
         elif self._settings.data_dir is not None and not self._directory.has_identity():
-            return False  # a member that answers now has the same port, but another directory
+            return False  # any member that answers now has the same port but another directory
         self._has_compared = True
         return True
 
     def _note_member(self, now: int) -> None:
-        self._is_first = False  # it may have found the member of a killed handle, and has then started none
+        self._is_first = False  # it may have adopted a killed process's member without starting one
         super()._note_member(now)
 
     def _report_here(self, problem: str, *, is_final: bool = False) -> None:
-        """Log a problem that the directory cannot record, once in this process."""
+        """Log a problem that cannot be recorded in the directory, unless this process has just logged the same one."""
         self.problem = problem
         if problem != self._reported:
             self._reported = problem
@@ -291,7 +307,7 @@ class HostSupervisor(Supervisor):
             if self._attachment is not None and self._directory.detach(self._version, self._attachment):
                 self._wait_for_member()
         except OSError:
-            pass  # the directory is gone, and its member notices that and stops
+            pass  # the directory is gone; the member will notice and stop
         finally:
             if self._attachment is not None:
                 self._attachment.release()
@@ -299,7 +315,7 @@ class HostSupervisor(Supervisor):
                 self._process.close()
 
     def _wait_for_member(self) -> None:
-        """Until it has ended, so that its directory and its port are free; or until another handle has come."""
+        """Wait until the member has exited and freed its directory and port, or until another cluster object attaches."""
         deadline = time.monotonic() + END_SECONDS - 1
         while (lock := self._directory.try_lock()) is None:
             is_member = self._process is not None or self._directory.read_run().is_running
@@ -318,15 +334,15 @@ class HostSupervisor(Supervisor):
 
 class _Process:
     """
-    The process of a member, as the supervisor that has started it sees it: through its standard error. See `server.main`.
+    A member process started by this supervisor, which monitors it through its standard error. See `server.main`.
 
     Attributes:
-        error: After its end: why it has failed.
-        is_recorded: Whether the directory tells of that.
+        error: The reason why the process failed, set once it has exited.
+        is_recorded: True if the failure is recorded in the member's directory.
     """
 
     def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock) -> None:
-        """Start it. It inherits the lock, which this process then no longer has."""
+        """Start the member process and transfer ownership of `lock` to it."""
         self.error: CoordError | None = None
         self.is_recorded = True
         self._name = settings.node or settings.cluster
@@ -337,7 +353,7 @@ class _Process:
         )
         paths = [_FIRST_PATHS.get(path, resolved) for path, resolved in _resolved_paths().items()]
         with fork.starting:
-            # -P and PYTHONPATH: it finds the modules that the application finds, and no others.
+            # -P and PYTHONPATH make it import exactly the same modules as the application.
             process = subprocess.Popen(
                 [_interpreter(), "-P", "-m", "coordlib.node", title],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
@@ -346,21 +362,21 @@ class _Process:
                 stderr=subprocess.PIPE,
                 bufsize=0,
                 pass_fds=(lock.fileno(),),
-                start_new_session=True,  # signals for the application's group do not reach it
+                start_new_session=True,  # isolate it from signals sent to the application's group
             )
             assert process.stdin is not None and process.stderr is not None
             lock.hand_over()
             with contextlib.suppress(BrokenPipeError), process.stdin:
                 process.stdin.write(json.dumps(given).encode() + b"\n")
-        process.wait()  # it has forked, and the member is its child
+        process.wait()  # it forks and exits immediately; the member is its child
         self._pipe = process.stderr
         os.set_blocking(self._pipe.fileno(), False)
 
     def has_ended(self) -> bool:
-        """Log what it has written. Does not wait."""
+        """Log any new output from the member process, and return True if the process has exited. Does not block."""
         data = None
         with contextlib.suppress(BlockingIOError):
-            while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` waits
+            while data := os.read(self._pipe.fileno(), 1 << 16):  # under gevent, the pipe's own `read` blocks
                 self._unread += data
         *lines, self._unread = self._unread.split(b"\n")
         for line in lines:
@@ -386,21 +402,23 @@ class _Process:
 def _resolved_paths() -> dict[str, str]:
     resolved = {}
     for path in sys.path:
-        with contextlib.suppress(OSError):  # it is relative, and the working directory was removed
+        with contextlib.suppress(OSError):  # a relative path whose working directory was removed
             resolved[path] = os.path.realpath(path)
     return resolved
 
 
 _FIRST_PATHS: Final = _resolved_paths()
-"""A symbolic link in `sys.path` may point to another release by the time that a member is started."""
+"""`sys.path` as resolved at import time. By the time a member starts, a symbolic link may point to a different release."""
 
 
 def _interpreter() -> str:
     """
-    The path of Python. In a server that embeds Python, `sys.executable` is the server.
+    Return the path of the Python interpreter.
+
+    `sys.executable` is not enough, because in a server that embeds Python it is the path of the server.
 
     Raises:
-        StartError: There is none.
+        StartError: No interpreter was found.
     """
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     known = (sys.executable, getattr(sys, "_base_executable", ""), f"{sys.exec_prefix}/bin/{name}")

@@ -1,4 +1,4 @@
-"""A member without files, for `local()`. It runs on a thread of the application. See `node.client.supervisor`."""
+"""The in-memory member behind `local()`, which runs on a thread of the application. See `node.client.supervisor`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ __all__ = ["MemoryDisk", "MemorySupervisor"]
 
 
 class MemoryDisk:
-    """What such a member stores. It lasts as long as its handle, so data outlives `close()` as it does on a disk."""
+    """
+    The storage of an in-memory member. It lives as long as the cluster object, so data survives `close()` as it would
+    on disk.
+    """
 
     def __init__(self, settings: MemberSettings) -> None:
         self.storage = MemoryStorage(
@@ -24,7 +27,10 @@ class MemoryDisk:
 
 
 class MemorySupervisor(Supervisor):
-    """It starts the member once: without a disk, only a bug can end it."""
+    """
+    The supervisor of an in-memory member. It never restarts the member, because without a disk only a bug can make it
+    fail.
+    """
 
     def __init__(
         self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool, is_inherited: bool

@@ -1,14 +1,16 @@
 """
-Take a stopped cluster from the members' disks to etcd, or back; or put a backup into etcd. Offline.
+Offline tools that move a stopped cluster from the members' disks to etcd or back, or restore a backup into etcd.
 
-The result is a new cluster, as after a restore: see `node.process.restore` for why no token and no id repeats.
+The result is a new cluster, just as after a restore. `node.process.restore` explains why no token or id is ever
+repeated.
 
-Invariant: the source can no longer run before the target can. So after a crash at most one of them runs, and the same command
-finishes the move.
+Invariant: the source is disabled before the target is enabled. After a crash, at most one of them can run, and
+repeating the same command completes the move.
 
-A move to etcd is the last election of the old cluster. Each member closes its directory for good, and then votes in etcd with
-the end of its log. A member copies its state if a quorum has voted with logs that are not newer. So it has every acknowledged
-write (Raft §5.4.1), and the remaining members are too few to go on.
+A move to etcd works like one last election in the old cluster. Each member permanently closes its directory, and then
+casts a vote in etcd that contains the position of its last log entry. A member copies its state once a quorum has voted
+with logs no newer than its own. That member therefore has every acknowledged write (Raft §5.4.1), and the remaining
+members are too few to make progress.
 """
 
 from __future__ import annotations
@@ -60,22 +62,25 @@ __all__ = ["StoredCluster"]
 
 REQUEST_SECONDS: Final = 30.0
 RECORDS_READ_MAX: Final = 128
-_LOST: Final = b"etcd has lost"  # so members begin the text of `closed`
+_LOST: Final = b"etcd has lost"  # the prefix of the text that members write to `closed`
 _RESTORING: Final = b"a restore has not ended. Run `coordlib restore` again"
-_CHANGED: Final = "another process has used this cluster in etcd meanwhile. Stop it, and try again"
+_CHANGED: Final = (
+    "another process has used this cluster in etcd in the meantime. Stop that process and try again"
+)
 
 
 class StoredCluster:
     """
-    The keys of a cluster in etcd, for tools that are no members. Close it afterwards.
+    Access to a cluster's keys in etcd, for command-line tools that do not run a member. Call `close` when finished.
 
-    Its methods raise StartError if etcd fails or the secret is wrong, and UsageError if they refuse.
+    The methods raise StartError if etcd fails or the secret is wrong, and UsageError if the operation is not allowed in
+    the cluster's current state.
     """
 
     def __init__(self, url: str, cluster: str, secret: object) -> None:
         self.address = EtcdAddress.parse(url, cluster)
         self.moved_name = f"{cluster} (moved to {self.address})"
-        """The cluster's name in a closed directory. No member starts there."""
+        """The cluster name that is written to a directory after a move, which prevents any member from starting there."""
         self._cluster = cluster
         self._keyring = Keyring(ClusterKeys.from_secrets(check_secrets(secret), cluster), os.urandom)
         self.client = EtcdClient(self.address, timeout_seconds=REQUEST_SECONDS)
@@ -98,7 +103,7 @@ class StoredCluster:
         return CLUSTER in self._read(*HEAD)
 
     def endpoints(self) -> list[str]:
-        """Of the members that run."""
+        """Return the endpoints of the members that are currently running."""
         found = self._read(*HEAD)
         if CLOSED in found:
             raise self._closed(found[CLOSED])
@@ -109,7 +114,7 @@ class StoredCluster:
     # -- to etcd -------------------------------------------------------------------------------------------
 
     def restore(self, pieces: Iterator[bytes], now_ms: int, not_before_ms: int = 0) -> None:
-        """Fill an unused prefix from a backup. For the times, see `skip_ahead`."""
+        """Restore a backup into an unused key prefix. See `skip_ahead` for the meaning of `now_ms` and `not_before_ms`."""
         kind, original, *_ = cbor.decode(next(pieces))
         if kind != Piece.HEADER:
             raise UsageError("the backup has shards, and a log in etcd has none. Nothing was changed")
@@ -123,9 +128,13 @@ class StoredCluster:
         self, directory: str, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0
     ) -> list[str]:
         """
-        Close the directory of a member, and vote. The caller has it open. Copy its state if it has won.
+        Perform one member's part of a move to etcd. The caller must have the member's directory open.
 
-        Returns the members at which the move can go on; none if it is complete.
+        This permanently closes the directory and records the member's vote in etcd. If the member then has a quorum of
+        votes, its state is copied to etcd.
+
+        Returns:
+            The members on which the move can be continued, or an empty list if the move is complete.
         """
         identity, group = found.identity, found.groups[0]
         _check_state(machine, now_ms, not_before_ms)
@@ -166,7 +175,10 @@ class StoredCluster:
         return []
 
     def _reserve(self, note: bytes) -> None:
-        """Keep members away from an unused prefix: they would found an empty cluster."""
+        """
+        Mark an unused key prefix as closed, so that members cannot form an empty cluster there while it is being
+        filled.
+        """
         self.client.ask(Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), (PutOp(CLOSED, note),)))
         if self._read(GetOp(CLOSED)).get(CLOSED) != note:
             raise UsageError(
@@ -175,7 +187,11 @@ class StoredCluster:
             )
 
     def _fill(self, note: bytes, original: bytes, machine: Machine, states: list[SavedState]) -> None:
-        """Replace what an earlier attempt has written. Its further writes are refused. The last step lets members in."""
+        """
+        Write the state of a new cluster to the reserved key prefix, and open the prefix to members as the last step.
+
+        Anything that an earlier attempt wrote is replaced, and further writes from that attempt are refused.
+        """
         keyring = self._keyring
         keyring.read(keyring.first(successor_of(original, machine.date_ms, os.urandom(2))))
         first = (PutOp(CLUSTER, keyring.value), PutOp(TAIL, Position().encode()))
@@ -192,7 +208,11 @@ class StoredCluster:
     # -- from etcd -----------------------------------------------------------------------------------------
 
     def move_out(self, directory: str, node: str, now_ms: int, not_before_ms: int = 0) -> Machine:
-        """Close the cluster in etcd, and fill the empty directory of the first member of a new one. Returns its state."""
+        """
+        Close the cluster in etcd, and copy its state into the empty `directory` of a new cluster's first member.
+
+        Return the state machine of the new cluster.
+        """
         found = self._read(*HEAD, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL))
         target = os.fsencode(f"{directory} of member {node}")
         note = b"a move to %s has begun. If it was interrupted, run `coordlib move` there again" % target
@@ -219,7 +239,7 @@ class StoredCluster:
         self._read_archive(REPLICA, found, blocks.append)
         check_clock(machine.date_ms, now_ms, not_before_ms)
 
-        # Only a leader writes, and nobody becomes one while `closed` is there.
+        # Only a leader writes, and no member can become leader while the `closed` key exists.
         unchanged = [Compare(key, found.get(key, b"")) for key in (CLOSED, REPLICA, TAIL)]
         self._change([*unchanged, Compare(LEADER, b"")], PutOp(CLOSED, note))
         pieces = chain(
@@ -236,7 +256,7 @@ class StoredCluster:
     def _read_archive(
         self, key: bytes, found: dict[bytes, bytes], take: Callable[[bytes], None]
     ) -> Sequence[Any]:
-        """Returns its notes."""
+        """Pass each block of the archive at `key` to `take`, and return the archive's notes."""
         archive = Archive(key, self._keyring)
         archive.take(found.get(key, b""))
         if not self.client.run(archive.read_gen(take)):
@@ -244,7 +264,7 @@ class StoredCluster:
         return archive.notes
 
     def _load(self, found: dict[bytes, bytes]) -> Machine:
-        """The state after the last record."""
+        """Rebuild the state machine from the snapshot and the log records in etcd."""
         machine, records = Machine(events=MemoryEvents()), Records(self._keyring)
         if STATE in found:
             sink = machine.begin_restore()

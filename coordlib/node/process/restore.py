@@ -1,12 +1,14 @@
 """
-Make a cluster of one member from a backup (`restore`), or from the directory of a survivor (`repair`). Offline.
+Offline tools that create a one-member cluster from a backup (`restore`) or from a surviving member's directory
+(`repair`).
 
-The original cluster went on after this state, and nobody knows how far. Its tokens, ids, revisions, positions and sessions
-may be in use somewhere. So the new cluster continues with numbers that follow from the time of day, and that grow faster than
-a cluster can use them. This also holds if one backup is restored twice. See docs/internals/adr/0010-restore.md.
+The original cluster kept running after this state was saved, and there is no way to know how far it got. Its tokens,
+ids, revisions, positions and sessions may still be in use somewhere. The new cluster therefore continues from numbers
+that are derived from the wall clock, and that grow faster than any cluster can consume them. This works even if the
+same backup is restored twice. See docs/internals/adr/0010-restore.md.
 
-Invariant: the new cluster gives no token, id, revision or position that the original can have given, and presumes no outcome
-of a transaction that the original can have decided.
+Invariant: the new cluster never issues a token, id, revision or position that the original could have issued, and never
+presumes the outcome of a transaction that the original could have decided.
 """
 
 from __future__ import annotations
@@ -55,17 +57,17 @@ __all__ = [
     "skip_ahead",
 ]
 
-# Disk: these four never change. A later restore must arrive at higher numbers than an earlier one.
+# Disk: these four constants must never change, because a later restore must produce higher numbers than an earlier one.
 EPOCH_MS: Final = 24 * 60 * 60 * 1000  # 15 bits of restore epochs last until 2114
-GRANTS_PER_MS: Final = 1 << 20  # those of a day take a third of the 48 bits of the counter
-ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last as long
-EVENTS_PER_MS: Final = 1000  # positions stay below 2**53, which JavaScript can read
+GRANTS_PER_MS: Final = 1 << 20  # a day's worth uses a third of the 48-bit counter's range
+ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last until about the same year
+EVENTS_PER_MS: Final = 1000  # keeps positions below 2**53, so JavaScript can represent them
 
 SLACK_MS: Final = 60_000
-"""For clocks that differ, and for windows of ids, which end at whole units of up to 10 seconds."""
+"""A safety margin for clock skew, and for id windows, which are rounded up to whole units of up to 10 seconds."""
 
 UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
-"""The cluster's name in a directory until it is complete. So no member starts with a part of the data."""
+"""The cluster name that a directory carries until its restore is complete, so that no member can start with partial data."""
 
 
 def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
@@ -84,11 +86,14 @@ def restore(
     shards: int = 1,
 ) -> Machine:
     """
-    Fill a new directory from a backup, and return the state of its last shard. For the times, see `skip_ahead`.
+    Restore a backup into a new directory, and return the state machine of its last shard.
+
+    See `skip_ahead` for the meaning of `now_ms` and `not_before_ms`.
 
     Raises:
-        UsageError: The directory has data, the backup has another number of shards, or the clock is wrong.
-        StartError, FatalError, OSError: The directory cannot be written, or a newer version made the backup.
+        UsageError: The directory already holds data, the backup has a different number of shards, or the clock is
+            wrong.
+        StartError, FatalError, OSError: The directory cannot be written, or the backup was made by a newer version.
     """
     first = next(pieces)
     kind, count, *_ = cbor.decode(first)
@@ -106,7 +111,7 @@ def restore(
         )
     paths = [directory_of(directory, index, count) for index in range(count)]
     with ExitStack() as stack:
-        # All at first: a shard without a directory could start empty beside the restored ones.
+        # Create every directory first, because a shard without one could start empty alongside the restored shards.
         storages = [stack.enter_context(closing(open_directory(path, UNFINISHED, node))) for path in paths]
         identities = [storage.open().identity for storage in storages]
         for index, part in _by_shard(chain([first], pieces)):
@@ -125,7 +130,10 @@ def restore(
 
 
 def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
-    """The index and the pieces of each shard. They begin with a header."""
+    """
+    Group the pieces of a backup by shard, and yield (shard index, pieces) pairs. Each shard's pieces start with a
+    header.
+    """
     index = -1
 
     def shard_of_piece(piece: bytes) -> int:
@@ -141,7 +149,9 @@ def repair(
     storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0
 ) -> None:
     """
-    Make this member the only one of a new cluster, with the state from `load_directory`. If it is interrupted, do it again.
+    Turn this member into the only member of a new cluster, using the state returned by `load_directory`.
+
+    An interrupted repair can safely be run again.
 
     Raises:
         UsageError: The clock is wrong. Nothing was changed.
@@ -150,7 +160,8 @@ def repair(
     skip_ahead(machine, now_ms, not_before_ms)
     identity = found.identity
     cluster_uuid = successor_of(identity.cluster_uuid, machine.date_ms, identity.disk_id)
-    # First: the old members must never get the new state, and this one must not lead alone with the old state.
+    # Change the UUID first: the old members must never receive the new state, and this one must not lead alone with the
+    # old state.
     storage.set_identity(identity._replace(cluster_uuid=cluster_uuid))
     ((number, group),) = found.groups.items()
     _save_alone(storage, machine, identity, group.hard_state.term + 1, number)
@@ -158,7 +169,7 @@ def repair(
 
 
 def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine, list[SavedState]]:
-    """Store the events of a backup. Returns its replicated state, and the states of its eventual maps."""
+    """Read a backup, append its events to `events`, and return its state machine and the contents of its eventual maps."""
     machine = Machine(events=events)
     sink = machine.begin_restore()
     states: list[SavedState] = []
@@ -179,10 +190,13 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
 
 def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
     """
-    The state after all entries of a member's log. Those at the end count, too: the lost members may have committed them.
+    Replay a member's whole log, and return the resulting state machine.
+
+    Entries at the end that are not known to be committed are applied too, because the lost members may have committed
+    them.
 
     Raises:
-        UsageError: The member has no log, or lacks events.
+        UsageError: The member has no log, or some of its events are missing.
     """
     number, group = next(iter(found.groups.items()), (0, None))
     if group is None or not (group.snapshot or group.entries):
@@ -212,14 +226,23 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
 
 
 def known_endpoints(identity: DiskIdentity, machine: Machine) -> set[tuple[str, str]]:
-    """Each (member, endpoint) that a directory knows. The log lacks those of founders, and may lack the latest members."""
+    """
+    Return every (member, endpoint) pair that is recorded in a data directory.
+
+    The identity file is consulted as well as the log, because the log does not have the endpoints of the founding
+    members, and may not have the newest members.
+    """
     _, rows, hints = cbor.decode(identity.member_list) if identity.member_list else (0, (), ())
     records = (*machine.kind(MemberRegistry).records().values(), *map(MemberRecord._make, rows))
     return {(name, endpoint) for name, endpoint, *_ in (*records, *hints) if endpoint}
 
 
 def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
-    """Whether these members are no quorum by the newest configuration in this log, or a repair was interrupted."""
+    """
+    Return True if the members in `alive` do not form a quorum, or if an earlier repair was interrupted.
+
+    The quorum is determined by the newest configuration in the recovered log.
+    """
     identity, (group,) = found.identity, found.groups.values()
     configuration = Configuration(tuple(name for name, _ in identity.disks))
     if group.snapshot is not None:
@@ -241,28 +264,31 @@ def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
         )
     if not_before_ms > max(now_ms, date_ms) + SKIP_MS_MAX // 2:
         raise UsageError(
-            "--not-before is more than half a year ahead. Nothing was changed. Is its unit right?"
+            "--not-before is more than half a year ahead. Nothing was changed. Check that you used the "
+            "right unit"
         )
 
 
 def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     """
-    End all sessions, and skip everything that the original cluster can have given. Record the gaps in revisions and positions.
+    Expire all sessions, and advance every counter past the values that the original cluster could have issued.
+
+    The resulting gaps in revisions and event positions are recorded in the state.
 
     Args:
-        now_ms: The time of day. The original has stopped before it.
-        not_before_ms: The time of the original's newest id, if that may be later. If `now_ms` is before the last write,
-            all numbers follow from this time.
+        now_ms: The current wall-clock time. The original cluster must have stopped before this time.
+        not_before_ms: The time of the original cluster's newest id, if that could be later than `now_ms`. If `now_ms`
+            is earlier than the last write, all numbers are derived from this time instead.
     """
     if now_ms < machine.date_ms:
-        now_ms = not_before_ms  # this clock does not tell when the original has stopped
+        now_ms = not_before_ms  # this clock is no guide to when the original stopped
     now_ms = max(now_ms, machine.date_ms + 1)
     age_ms = now_ms - DEFAULT_EPOCH_MS
     expire = Sessions.expire.encode([live.session for live in machine.sessions.live()])
     index = max(machine.applied_index + 1, age_ms * ENTRIES_PER_MS)
     machine.kind(Maps).gaps.append([machine.applied_index, index - 1])
     machine.kind(Streams).skip_to(age_ms * EVENTS_PER_MS)
-    # Elapsed time has paused since the last write. The date and the original's transactions have gone on.
+    # Elapsed time has been paused since the last write, but the date and the original's transactions have advanced.
     transactions = machine.kind(Transactions)
     transaction_ms = max(now_ms, not_before_ms, transactions.now_ms + now_ms - machine.date_ms)
     machine.apply(index, commands.pack_entry(machine.elapsed_ms or now_ms, 0, 0, 0, expire))
@@ -278,7 +304,7 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
 
 
 def _save_alone(storage: LogStorage, machine: Machine, identity: DiskIdentity, term: int, group: int) -> None:
-    """Replace the log by a snapshot of this state, in which this member is the only one."""
+    """Replace the log with a snapshot of `machine`, in which this member is the cluster's only member."""
     machine.kind(MemberRegistry).found([(identity.node_id, "", identity.disk_id)])
     meta = SnapshotMeta(machine.applied_index, term, Configuration((identity.node_id,)))
     storage.write([Persist(group, HardState(term, ""), ())])

@@ -1,8 +1,9 @@
 """
-A member in its directory. The same `Server` runs in a process of its own (`main`), on a thread of an application, or in
-the foreground (`coordlib serve`).
+Runs a member in its directory.
 
-It stops when it fails, when handles with a newer version have attached, or when it has had no handle for a while.
+The same `Server` class is used in a separate process (`main`), on a thread of an application, and in the foreground
+(`coordlib serve`). The member stops when it fails, when cluster objects with a newer version attach, or when no cluster
+object has been attached for a while.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ from coordlib.wire.messages import LogLine
 __all__ = ["Server", "driver_maker", "main"]
 
 LINGER_MS: Final = 5000
-"""If its last handle was killed, a member waits so long for the next one: a server soon replaces its workers."""
+"""How long a member keeps running after its last application process is killed. Web servers soon replace their workers."""
 
 LOOK_SECONDS: Final = 0.1
 READ_DIRECTORY_MS: Final = 1000
-"""While no file is added to the directory or removed from it, a member that is in use reads it only at this interval."""
+"""How often a member that is in use rereads its directory, as long as no file is added or removed."""
 
 LOG_TEXT_MAX: Final = 16_000  # characters
 LOG_FIELD_MAX: Final = 1000  # characters, so that all fields of a record fit into its message
@@ -45,10 +46,10 @@ DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
 
 def driver_maker(settings: MemberSettings) -> DriverMaker:
     """
-    Import what a member with these settings needs.
+    Return a factory for the driver that these settings call for, after importing the modules that it needs.
 
     Raises:
-        ConfigError: An extra is missing.
+        ConfigError: A required extra is not installed.
     """
     if not settings.log:
         return _driver_with_disk
@@ -56,7 +57,7 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
         from coordlib.node.etcd.driver import EtcdDriver
 
     def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
-        with contextlib.suppress(OSError):  # it is only for people, and this member needs no disk
+        with contextlib.suppress(OSError):  # only informational, and this member needs no disk
             lock.sign()
         return EtcdDriver(settings, settings.local_socket)
 
@@ -78,13 +79,13 @@ def _driver_with_disk(settings: MemberSettings, lock: PosixLock) -> ServerDriver
 
 class Server:
     """
-    One run of a member. For one thread at a time.
+    Runs a member once, from start to stop, and decides when it should stop. Not thread-safe.
 
     Args:
-        lock: The lock of the directory. It is kept until `release`.
+        lock: The directory lock, which is held until `release` is called.
 
     Attributes:
-        linger_ms: See `LINGER_MS`.
+        linger_ms: How long to keep running after the last application process is killed.
     """
 
     def __init__(
@@ -92,24 +93,24 @@ class Server:
     ) -> None:
         self.driver = make(settings, lock)
         self._lock = lock
-        lock.is_kept = True  # the storage would release it before the end of the run is recorded
+        lock.is_kept = True  # otherwise the storage would release it before the exit is recorded
         self.linger_ms = LINGER_MS
-        with contextlib.suppress(OSError):  # the storage meets the same error, and explains it
+        with contextlib.suppress(OSError):  # the storage will hit the same error and report it
             lock.sign()
         self._version = version
         self._directory = MemberDirectory(settings)
         self._needed_ms = monotonic_ms()
-        # When this member last found handles in the directory, and the modification time that the directory had then.
+        # When this member last found cluster objects attached, and the directory's modification time at that point.
         self._in_use = (0, -1)
 
     def should_stop(self) -> bool:
-        """Return True if the member has stopped or is no longer wanted. Call it a few times a second."""
+        """Return True if the member has stopped or is no longer needed. Call this a few times a second."""
         if not self.driver.is_running:
             return True
         now, modified_ns = monotonic_ms(), self._directory.modified_ns()
         if modified_ns == self._in_use[1] and now - self._in_use[0] < READ_DIRECTORY_MS and self.linger_ms:
             self._needed_ms = now
-            return False  # reading the directory would take the interpreter from the node thread for a millisecond
+            return False  # reading the directory would take the GIL from the node thread for a millisecond
         if self._is_removed():
             return True
         try:
@@ -127,12 +128,16 @@ class Server:
         return own is None and (is_late or self._directory.was_closed(self._version))
 
     def _is_removed(self) -> bool:
-        with contextlib.suppress(OSError):  # if the disk fails, the member's next write shows it
+        with contextlib.suppress(OSError):  # if the disk is failing, the member's next write will show it
             return not self._directory.has_lock(self._lock)
         return False
 
     def finish(self) -> tuple[CoordError | None, bool]:
-        """Stop the member gracefully. Returns the error that had stopped it, and whether the `Run` tells of that."""
+        """
+        Stop the member gracefully, and record the end of the run in its directory.
+
+        Return the error that stopped the member, if any, and whether the `Run` record was written.
+        """
         driver = self.driver
         driver.stop(STOP_SECONDS)
         error = driver.error
@@ -140,23 +145,26 @@ class Server:
             return error, False
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
-            # A port or a disk may be free again soon. But corruption, a removal or a bug stays.
+            # A port or disk space may soon be available again, but corruption, removal and bugs are permanent.
             run.is_final = not isinstance(error, StorageFailed) and (
                 driver.has_opened or isinstance(error, FatalError)
             )
             if isinstance(error, StartError | ConfigError) and not driver.has_opened:
-                with contextlib.suppress(OSError):  # its handles have left
+                with contextlib.suppress(OSError):  # its cluster objects have detached
                     self._directory.mark_failed(self._version)
         return error, self._directory.write_run(run)
 
     def release(self) -> None:
-        """After `finish`: let another member run, unless this one still hangs in a write."""
+        """
+        Release the directory lock so that another member can run, unless this one is stuck in a write. Call after
+        `finish`.
+        """
         self._lock.is_kept = self.driver.is_running
         self._lock.release()
 
 
 class _LogForwarder(logging.Handler):
-    """Passes the log records of this process on to an application."""
+    """A logging handler that forwards the member process's log records to an application."""
 
     def __init__(self, driver: ServerDriver) -> None:
         super().__init__()
@@ -177,13 +185,14 @@ class _LogForwarder(logging.Handler):
 
 def main() -> None:
     """
-    Run a member in this process, until it should stop.
+    Run a member in this process until it fails or is no longer needed.
 
-    Standard input has one line of JSON: the settings, the version, and the descriptor that holds the lock. Standard error
-    ends with JSON, too: the code and the message of the error, both empty without one, and whether the `Run` tells of it.
+    Standard input provides one line of JSON with the settings, the version, and the file descriptor that holds the
+    lock. The last thing written to standard error is also JSON: the error's code and message (both empty if there was
+    no error), and whether the error is recorded in the `Run`.
 
-    While handles are attached, SIGTERM does not end it: a service manager may stop all processes at once, and the
-    applications still have work to finish.
+    SIGTERM does not stop the member while cluster objects are attached, because a service manager may signal all
+    processes at once while the applications still have work to finish.
     """
     signals: list[int] = []
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -201,7 +210,7 @@ def main() -> None:
         if signals:
             server.linger_ms = 0
     error, is_recorded = server.finish()
-    with contextlib.suppress(OSError):  # the process that has started this one may have ended
+    with contextlib.suppress(OSError):  # the process that started this one may have exited
         MemberDirectory(settings).remove_if_unused()
     with contextlib.suppress(OSError):
         for line in server.driver.untold_log():
@@ -210,7 +219,7 @@ def main() -> None:
         code, message = ("", "") if error is None else (error.code, error.message)
         sys.stderr.write(json.dumps([code, message, is_recorded]))
         sys.stderr.flush()
-    os._exit(error is not None)  # the lock ends with the process, also if a thread still hangs in a write
+    os._exit(error is not None)  # exiting releases the lock, even if a thread is stuck in a write
 
 
 def _decode(values: dict[str, Any]) -> MemberSettings:
