@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. They expect one job for each cluster, with "coordlib" in its name, and work with shards.
-# Each runbook_url is a path in coordlib's repository: put the address of your copy before it.
+# Alert rules for Prometheus. They expect one job per cluster, with "coordlib" in its name, and work with shards.
+# Each runbook_url is a path in coordlib's repository. Prefix it with the URL of your copy.
 groups:
   - name: coordlib
     rules:
@@ -8,7 +8,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus reaches no member. All are down, or the token is wrong."
+          summary: "Prometheus cannot reach any member. Either they are all down, or the token is wrong."
           runbook_url: docs/operate/incidents.md#there-is-no-leader
 
       - alert: CoordlibNoLeader
@@ -48,7 +48,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The leader changes often. A disk, the network or a process stalls."
+          summary: "The leader is changing frequently. A disk, the network or a process is stalling."
           runbook_url: docs/operate/incidents.md#the-leader-changes-often
 
       - alert: CoordlibDiskSlow
@@ -64,7 +64,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} are free."
+          summary: "Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free."
           runbook_url: docs/operate/incidents.md#a-disk-is-nearly-full
 
       - alert: CoordlibNoRoomForEvents
@@ -88,7 +88,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of {{ $labels.limit }} are used. At the limit, calls are refused."
+          summary: "{{ $value | humanizePercentage }} of {{ $labels.limit }} is in use. At the limit, calls are refused."
           runbook_url: docs/operate/incidents.md#a-limit-is-nearly-reached
 
       - alert: CoordlibTransactionUnfinished
@@ -112,7 +112,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A branch was ended by hand. Its transaction may be half done."
+          summary: "A branch was ended by hand. Its transaction may be only partly applied."
           runbook_url: docs/operate/incidents.md#a-branch-was-ended-by-hand
 
       - alert: CoordlibConsumerStuck
@@ -120,7 +120,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.kind }} {{ $labels.name }} makes no progress."
+          summary: "The {{ $labels.kind }} {{ $labels.name }} is not making progress."
           runbook_url: docs/operate/incidents.md#a-consumer-is-stuck
 
       - alert: CoordlibEtcdDown
@@ -136,7 +136,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A request of {{ $labels.instance }} to etcd takes {{ $value | humanizeDuration }} on average."
+          summary: "Requests from {{ $labels.instance }} to etcd take {{ $value | humanizeDuration }} on average."
           runbook_url: docs/operate/incidents.md#etcd-is-down-or-slow
 
       - alert: CoordlibEtcdNearlyFull

@@ -154,7 +154,7 @@ def test_every_damage_of_a_file_is_noticed_before_it_is_used(tmp_path: Path) -> 
     for place, byte in enumerate(data):
         for damaged in (data[:place], data[:place] + bytes([byte ^ 1]) + data[place + 1 :], data + b"x"):
             path.write_bytes(damaged)
-            with pytest.raises(coordlib.CoordError, match=r"damaged|no backup|upgrade"):
+            with pytest.raises(coordlib.CoordError, match=r"damaged|not a backup|upgrade"):
                 read_backup(str(path))
 
 
