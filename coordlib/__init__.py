@@ -1,8 +1,8 @@
 """
-coordlib: locks and replicated state for Python services, over Raft, with nothing to install beside the app.
+Distributed locks and replicated state for Python services, built on Raft, with no separate server to install.
 
-This module exports the names that applications commonly need. `coordlib.errors` has every exception, and `coordlib.types`
-has the class of every object that a cluster returns.
+This module exports the names that applications commonly need. `coordlib.errors` has every exception, and
+`coordlib.types` has the class of every object that a cluster returns.
 """
 
 # ruff: noqa: F403, F405
@@ -49,7 +49,8 @@ from coordlib.errors import (
 if TYPE_CHECKING:
     from coordlib.api.public import *
 else:
-    # Every submodule runs this file. Deferring the API keeps it out of member processes and of `coordlib.ids`.
+    # Importing any submodule runs this file. Loading the API lazily keeps it out of member processes and
+    # `coordlib.ids`.
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module 'coordlib' has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""`python -m coordlib` is the `coordlib` command."""
+"""Entry point for `python -m coordlib`, which is equivalent to the `coordlib` command."""
 
 import sys
 

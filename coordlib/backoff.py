@@ -1,4 +1,4 @@
-"""Exponential backoff: the pause between two attempts. It only computes; the caller waits, and adds jitter if it needs any."""
+"""Exponential backoff. This module only computes the delays. The caller does the waiting, and adds jitter if needed."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ __all__ = ["backoff"]
 
 Duration = TypeVar("Duration", int, float)
 
-_DOUBLINGS_MAX: Final = 32  # beyond every limit; a float would overflow after 1023
+_DOUBLINGS_MAX: Final = 32  # enough to reach any limit; a float would overflow after 1023
 
 
 def backoff(pauses: int, first: Duration, limit: Duration) -> Duration:
     """
-    Return the next pause: `first`, doubled for each earlier pause, and at most `limit`. The unit is the caller's.
+    Return the delay before the next retry, which starts at `first` and doubles each time, up to `limit`.
+
+    The result is in the same unit as `first` and `limit`.
 
     Args:
-        pauses: How many there were since the last success.
+        pauses: The number of delays since the last success.
     """
     return min(first * (1 << min(pauses, _DOUBLINGS_MAX)), limit)

@@ -1,14 +1,15 @@
-"""CBOR (RFC 8949): encoding, and strict decoding of data from other nodes.
+"""
+CBOR (RFC 8949) encoding, and strict decoding of data from other nodes.
 
-Both the replicated machine and the wire need it, so it is below them. Message schemas and the codec
-of user values live elsewhere.
+Both the replicated state machine and the wire protocol need this module, so it sits below them. Message schemas and the
+codec for user values are defined elsewhere.
 
-The decoder refuses tags, indefinite lengths, duplicate map keys, trailing bytes, text that is not UTF-8, and
-nesting deeper than 16. No correct node writes any of these. Only values of users may have tags (`allow_tags`).
+The decoder rejects tags, indefinite lengths, duplicate map keys, trailing bytes, text that is not UTF-8, and nesting
+deeper than 16, because no correct node writes any of these. Only user values may have tags (see `allow_tags`).
 
-It does not check the types of map keys, the ranges of integers, or whether the encoding is the shortest. It
-returns `undefined` and other simple values as objects of cbor2's own types. The message schema refuses all of
-these: a check here would walk every value twice. Only data that a client has written gets such a check, in `check_keys`.
+It does not check the types of map keys, the ranges of integers, or whether the shortest encoding was used, and it
+returns `undefined` and other simple values as cbor2's own types. The message schemas reject all of these, so checking
+here would traverse every value twice. Only data written by a client gets an extra check, in `check_keys`.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ UNCHECKED_SIZE_BYTES_MAX = 4096
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)  # major types
 
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
-"""What cbor2 raises for data that is wrong. Catch nothing else: a signal handler may raise any exception meanwhile."""
+"""The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
 
 # Tags that cbor2 decodes without calling `tag_hook`. Found by trying 0..70000; a test repeats this for the
 # installed version.
@@ -53,7 +54,7 @@ _BUILTIN_TAGS = (
 
 
 class CBORError(RemoteProtocolError):
-    """The data is not CBOR that a correct node writes. Drop the input."""
+    """The data is not CBOR that a correct node would write, and should be discarded."""
 
     code = "cbor"
 
@@ -66,7 +67,11 @@ _NO_TAGS: dict[int, Any] = dict.fromkeys(_BUILTIN_TAGS, _refuse_tag)
 
 
 def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any] | None]) -> dict[int, Any]:
-    """Make an argument of `decode` that allows these tags: with a function of the content, or None for cbor2's own."""
+    """
+    Build the `tags` argument for `decode`, so that it accepts the given tags.
+
+    `tags` maps each tag number to a function that decodes its content, or to None to use cbor2's built-in decoder.
+    """
     allowed = {**_NO_TAGS, **tags}
     return {tag: decoder for tag, decoder in allowed.items() if decoder is not None}
 
@@ -81,8 +86,9 @@ read: Callable[[bytes], Any] = functools.partial(
     cbor2.loads, semantic_decoders=_NO_TAGS, max_depth=DEPTH_MAX, **_OPTIONS
 )
 """
-Decode the first item of some bytes and ignore the rest. Unlike `decode`, it raises those of `MALFORMED`. It
-runs entirely in C, for hot paths.
+Decode the first item in a byte string, and ignore the rest.
+
+It runs entirely in C, for use on hot paths. Unlike `decode`, it raises the exceptions in `MALFORMED`.
 """
 
 encode = cbor2.dumps
@@ -92,26 +98,27 @@ encode_interruptibly: Callable[..., bytes] = functools.partial(
     cbor2.dumps, encoders=dict.fromkeys((list, tuple), cbor2.CBOREncoder.encode_array)
 )
 """
-`encode` for the application's threads. It takes twice as long.
+A variant of `encode` for application threads, which can be interrupted safely but takes twice as long.
 
-`encode` runs Python code to see whether an array is a mapping. If Ctrl-C comes there, cbor2 prints it and goes on.
+`encode` runs Python code to check whether an array is a mapping. If Ctrl-C arrives at that point, cbor2 prints the
+exception and continues.
 """
 
 
 def encode_canonical(value: object) -> bytes:
-    """Encode deterministically: sorted map keys and shortest floats (RFC 8949 §4.2.3, length first)."""
+    """Encode `value` deterministically, with the shortest floats and map keys sorted length-first (RFC 8949 §4.2.3)."""
     return cbor2.dumps(value, canonical=True)
 
 
 def decode(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = DEPTH_MAX) -> Any:
     """
-    Decode one item that fills `data` exactly.
+    Decode `data`, which must contain exactly one CBOR item.
 
     Args:
-        tags: Made by `allow_tags`. By default no tag is allowed.
+        tags: The result of `allow_tags`. By default no tags are allowed.
 
     Raises:
-        CBORError: `data` is not one well-formed item of the allowed types. No other exception is raised.
+        CBORError: `data` is not a single well-formed item of the allowed types. No other exception is raised.
     """
     stream = io.BytesIO(data)
     try:
@@ -124,20 +131,24 @@ def decode(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = 
 
 
 def decode_untrusted(data: bytes, *, tags: Mapping[int, Any] = _NO_TAGS, depth_max: int = DEPTH_MAX) -> Any:
-    """Like `decode`, for data that a client has written. It takes time in proportion to the size of the data."""
+    """
+    Decode data that a client has written. Unlike `decode`, this is guaranteed to take time linear in the size of
+    `data`.
+    """
     check_keys(data)
     return decode(data, tags=tags, depth_max=depth_max)
 
 
 def check_keys(data: bytes) -> None:
     """
-    Refuse large data in which a map has a key that is not a string. Other faults are left to the decoder.
+    Reject large CBOR data that contains a map with a non-string key. Other errors are left to the decoder.
 
-    Python randomizes only the hashes of strings. Numbers and arrays can be chosen so that they all collide, and cbor2 would
-    then hold the interpreter for minutes while it builds the dict. It has no hook that runs before that.
+    Python randomises only the hashes of strings. An attacker can choose numbers or arrays whose hashes all collide, and
+    cbor2 would then block the interpreter for minutes while it builds the dict. It offers no hook that runs before
+    that.
 
     Raises:
-        CBORError: There is such a key.
+        CBORError: A map has a key that is not a string.
     """
     size = len(data)
     if size <= UNCHECKED_SIZE_BYTES_MAX:

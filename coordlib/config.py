@@ -1,8 +1,8 @@
 """
-Settings of members and clients. They are checked when they are made, also against each other.
+The settings of members and clients, which are validated individually and against each other on creation.
 
-Times are whole milliseconds here. The public constructors take seconds, as the standard library does. Every ConfigError
-names the setting and says what to do.
+Times in this module are whole milliseconds, whereas the public constructors take seconds, as the standard library does.
+Every `ConfigError` names the setting and explains how to fix it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,11 @@ MEMBERS_MAX = 15
 
 
 def plain_name(name: T) -> T:
-    """A subclass of str as its plain text: `f"{name}"` of an enum may be another text. Anything else stays as it is."""
+    """
+    Convert an instance of a `str` subclass to a plain `str`, and return any other value unchanged.
+
+    This is needed for enums, because formatting an enum member may produce something other than its value.
+    """
     return cast(T, str.__str__(name)) if isinstance(name, str) else name
 
 
@@ -67,16 +71,20 @@ def host_of(endpoint: str) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host is "localhost" or a loopback address. Other names are not looked up."""
+    """Return True if `host` is "localhost" or a loopback address. Other host names are not resolved."""
     return re.fullmatch(r"localhost|::1|127(\.\d+){3}", host) is not None
 
 
 def check_secrets(value: object) -> tuple[str, ...]:
-    """Take one secret, or several with the newest first. `ClusterKeys` checks what they are."""
+    """
+    Convert a secret, or a list of secrets with the newest first, to a tuple of strings.
+
+    The content of the secrets is validated later, by `ClusterKeys`.
+    """
     secrets = (value,) if isinstance(value, str | bytes) else value
     if not isinstance(secrets, Sequence) or not secrets:
         raise ConfigError(
-            "secret is missing: make one with `coordlib keys new` and give the same to every member "
+            "secret is missing: create one with `coordlib keys new` and use the same one on every member "
             "(for example in COORDLIB_SECRET)"
         )
     texts = tuple(s.decode("utf-8", "surrogateescape") if isinstance(s, bytes) else s for s in secrets)
@@ -89,7 +97,7 @@ def check_secrets(value: object) -> tuple[str, ...]:
 
 def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_400_000) -> int:
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise ConfigError(f"{setting} is a number of seconds; got {seconds!r}")
+        raise ConfigError(f"{setting} must be a number of seconds; got {seconds!r}")
     value = round(seconds * 1000) if seconds == seconds and abs(seconds) < 1e9 else -1
     if not low <= value <= high:
         raise ConfigError(
@@ -99,7 +107,7 @@ def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_
 
 
 def drift_percent(bound: object) -> int:
-    """The drift bound in whole percent, rounded up."""
+    """Validate the `drift_bound` setting, and convert it to a whole percentage, rounding up."""
     if isinstance(bound, bool) or not isinstance(bound, int | float) or not 0 <= bound <= 0.2:
         raise ConfigError(f"drift_bound must be between 0 and 0.2; got {bound!r}")
     return math.ceil(round(bound * 100, 6))
@@ -108,9 +116,9 @@ def drift_percent(bound: object) -> int:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
     """
-    The times of a cluster. All members should have the same.
+    The timeouts and intervals of a cluster. All members should use the same values.
 
-    The defaults suit one data centre: there, a new leader replaces a dead one in less than a second.
+    The defaults suit a single data centre, where a failed leader is replaced in less than a second.
     """
 
     heartbeat_ms: int = 50
@@ -132,8 +140,9 @@ class Timing:
             )
         if self.election_ms_max < self.election_ms_min * 3 // 2:
             raise ConfigError(
-                f"election_timeout ({self.election_ms_min}, {self.election_ms_max}) ms leaves too little room for "
-                "chance: the upper bound must be at least 1.5 times the lower, or elections split again and again"
+                f"election_timeout ({self.election_ms_min}, {self.election_ms_max}) ms leaves too little "
+                "room for randomisation: the upper bound must be at least 1.5 times the lower, or "
+                "elections will repeatedly end in a split vote"
             )
         if self.session_ttl_ms < 2 * self.election_ms_max:
             raise ConfigError(
@@ -162,7 +171,7 @@ class Timing:
             low, high = election_timeout
         except (TypeError, ValueError):
             raise ConfigError(
-                f"election_timeout is a pair (lowest, highest) in seconds; got {election_timeout!r}"
+                f"election_timeout must be a pair (lowest, highest) in seconds; got {election_timeout!r}"
             ) from None
         return cls(
             heartbeat_ms=milliseconds(heartbeat, "heartbeat"),
@@ -178,84 +187,86 @@ class Timing:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
     """
-    What each node may choose for itself: its share of the work, and the sizes of its queues, batches and snapshots.
+    Settings that may differ between nodes: the leadership priority, and the sizes of queues, batches and snapshots.
 
-    The default sizes suit every application. Tests use small values, so that they reach each bound.
+    The default sizes suit all applications. Tests use small values in order to reach each limit.
     """
 
     priority: int = 1
-    """The member with the highest one leads. With 0, a member leads only while no other one can."""
+    """The member with the highest priority leads. A member with priority 0 leads only while no other member can."""
 
     requests_pending_max: int = 8192
-    """Unanswered requests of this process's application. Further ones are refused with `Overloaded`."""
+    """The maximum number of unanswered requests from this process's application. Further requests raise `Overloaded`."""
     requests_unanswered_max: int = 1000
-    """Commands of this process that were sent and not answered. Below the `replies_max` of `Limits`. Further ones wait."""
+    """The maximum number of commands in flight from this process. Further ones wait. Must be below `Limits.replies_max`."""
     calls_pending_max: int = 8192
-    """Unanswered service calls: sent, forwarded and received ones each. Further ones are refused with `Overloaded`."""
+    """The limit on unanswered service calls, for each of sent, forwarded and received. Further calls raise `Overloaded`."""
     clients_max: int = 20_000
-    """Clients attached to a member. One more detaches the oldest, which then attaches again."""
+    """The maximum number of clients attached to a member. Beyond it, the oldest client is detached and has to reattach."""
     requests_held_max: int = 20_000
-    """Requests that a new leader holds until it is ready, and reads that it confirms. Further ones are refused."""
+    """The limit on requests queued until a new leader is ready, and on reads being confirmed. Further ones are refused."""
     lock_waits_max: int = 100_000
-    """Requests that wait on the leader for a lock. Further ones are refused with `Overloaded`."""
+    """The maximum number of lock requests waiting on the leader. Further requests raise `Overloaded`."""
     local_waits_max: int = 100_000
-    """Clients' watches that wait on a member for news. Further ones are refused with `Overloaded`."""
+    """The maximum number of client watches waiting on a member for changes. Further watches raise `Overloaded`."""
     expire_batch_max: int = 256
-    """Sessions that one log entry ends. The next entry ends the others."""
+    """The maximum number of sessions that one log entry expires. The rest are expired by the next entry."""
     replies_max: int = 1000
-    """Replies in one message. Others go into the next message."""
+    """The maximum number of replies in one message. The rest go into the next message."""
     apply_max: int = 1000
-    """Entries that are applied before the node looks at its input again."""
+    """The maximum number of entries that the node applies before it checks for input again."""
     apply_batch: int = 64
-    """A follower without watches applies entries when it has this many, or after 100 ms."""
+    """The number of entries that a follower without watches collects before applying them. It waits at most 100 ms."""
 
     scan_items_max: int = 4096
-    """Items in one page of a map."""
+    """The maximum number of items in one page of a map scan."""
     scans_max: int = 64
-    """Maps that the leader remembers as they were, for callers that read them page by page."""
+    """The maximum number of past views of maps that the leader keeps for callers that read them page by page."""
 
     eventual_size_bytes_max: int = 256 << 20
-    """Keys and values of all eventual maps of this process, with the deletions that it remembers. Then writes are refused."""
+    """The size limit for all eventual maps in this process, including remembered deletions. Beyond it, writes are refused."""
     eventual_memory_ms: int = 3 * 24 * 3600 * 1000
-    """Eventual maps remember deletions for so long. A member that was cut off for longer starts anew from the others."""
+    """How long eventual maps remember deletions. A member that was disconnected for longer reloads them from the others."""
 
     snapshot_entries: int = 20_000
-    """A member takes a snapshot after so many log entries."""
+    """The number of log entries after which a member takes a snapshot."""
     snapshot_log_size_bytes: int = 8 * 1024 * 1024
-    """It also takes one after so many bytes of log, or after as many as its last snapshot had."""
+    """The log size that also triggers a snapshot. If the last snapshot was larger, its size is used instead."""
     entries_retained: int = 2_000
     """
-    Log entries that stay when a snapshot replaces the others: for followers that are a little behind. Large ones stay up to
-    16 MiB, or up to half the size of the snapshot. While a follower gets a snapshot, four times as many bytes stay.
+    The number of log entries kept after a snapshot, for followers that are slightly behind.
+
+    Their total size is limited to 16 MiB, or half the size of the snapshot. That limit is four times as high while a
+    follower is receiving a snapshot.
     """
     chunk_size_bytes: int = 256 * 1024
-    """Size of the pieces in which snapshots are written and sent."""
+    """The size of the chunks in which snapshots are written and sent."""
 
     append_entries_max: int = 1024
-    """Entries in one AppendEntries message. Others go into the next message."""
+    """The maximum number of entries in one AppendEntries message. The rest go into the next message."""
     spare_batch_ms: int = 50
-    """How long entries gather for a follower that commits do not need. With 0, every follower gets every entry at once."""
+    """How long entries are batched for a follower that is not needed for commits. With 0, they are sent immediately."""
     probe_size_bytes_max: int = 1 << 16
-    """Bytes of entries in an AppendEntries message to a follower whose log is not known yet."""
+    """The maximum size of the entries in an AppendEntries message to a follower whose log position is not known yet."""
     inflight_messages_max: int = 64
-    """Unanswered AppendEntries messages to one follower. The leader sends no more until one is answered."""
+    """The maximum number of unanswered AppendEntries messages per follower. At the limit, the leader waits for a reply."""
     uncommitted_size_bytes_max: int = 32 << 20
-    """Bytes of entries that are not committed. Further commands are refused with `Overloaded`."""
+    """The maximum total size of uncommitted entries. Further commands raise `Overloaded`."""
     committed_entries_max: int = 4096
-    """Committed entries that consensus hands over at a time."""
+    """The maximum number of committed entries that the consensus layer hands over at a time."""
 
     def __post_init__(self) -> None:
         if type(self.priority) is not int or not 0 <= self.priority <= 100:
-            raise ConfigError(f"priority is a whole number from 0 to 100; got {self.priority!r}")
+            raise ConfigError(f"priority must be a whole number from 0 to 100; got {self.priority!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdAddress:
-    """The setting `log`, taken apart. Its `str` and its `repr` have no password."""
+    """The parsed form of the etcd URL in the `log` setting. Its `str` and `repr` omit the password."""
 
     servers: tuple[tuple[str, int], ...]
     prefix: bytes
-    """Of all keys: the path, or else /coordlib; then the name of the cluster, and a slash."""
+    """The prefix of all keys. It consists of the URL's path (by default /coordlib), the cluster name and a slash."""
     has_tls: bool = False
     user: str = ""
     password: str = field(default="", repr=False)
@@ -267,8 +278,10 @@ class EtcdAddress:
     @classmethod
     def parse(cls, url: object, cluster: str) -> EtcdAddress:
         """
+        Parse an etcd URL for the cluster named `cluster`.
+
         Raises:
-            ConfigError: It is malformed. The message repeats no part of it, since that may be a password.
+            ConfigError: The URL is malformed. The message does not quote it, because it may contain a password.
         """
         from urllib.parse import unquote  # only members with a log in etcd need it
 
@@ -306,7 +319,7 @@ class EtcdAddress:
 
     @property
     def names(self) -> list[str]:
-        """Of the servers: host and port."""
+        """The addresses of the etcd servers, as "host:port" strings."""
         return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.servers]
 
     def __str__(self) -> str:
@@ -316,7 +329,7 @@ class EtcdAddress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberSettings:
-    """One member of a cluster: its name, all members with their endpoints, and its directory."""
+    """The configuration of one member, including its name, its data directory and the endpoints of all members."""
 
     cluster: str
     node: str
@@ -330,9 +343,9 @@ class MemberSettings:
     timing: Timing = field(default_factory=Timing)
     tuning: Tuning = field(default_factory=Tuning)
     segment_size_bytes: int = 16 * 1024 * 1024
-    group: int = 0  # number of the Raft group, on the wire and on the disk: see `sharding.group_of`
-    log: str = field(default="", repr=False)  # see `EtcdAddress`; "": the members keep the log
-    is_restart: bool = False  # it has run before, so it must find its cluster and may not form another
+    group: int = 0  # Raft group number, on the wire and on disk; see `sharding.group_of`
+    log: str = field(default="", repr=False)  # an `EtcdAddress` URL, or "" if the members keep the log
+    is_restart: bool = False  # it has run before, so it must rejoin its cluster, not form a new one
     runtime_dir: str = ""  # see `with_directory`
 
     def __post_init__(self) -> None:
@@ -340,14 +353,14 @@ class MemberSettings:
         if self.bind is not None:
             check_endpoint(self.bind, "bind")
         if self.reads not in ("quorum", "lease"):
-            raise ConfigError(f"reads is 'quorum' or 'lease'; got {self.reads!r}")
+            raise ConfigError(f"reads must be 'quorum' or 'lease'; got {self.reads!r}")
         if self.log != "":
             self._check_for_etcd()
             return
         check_name(self.node, "node")
         if not isinstance(self.members, Mapping) or not self.members:
             raise ConfigError(
-                "members is a mapping of every member's name to its endpoint, this node included"
+                "members must be a mapping of every member's name to its endpoint, including this node"
             )
         if len(self.members) > MEMBERS_MAX:
             raise ConfigError(
@@ -364,50 +377,57 @@ class MemberSettings:
                 )
         if self.node not in self.members:
             raise ConfigError(
-                f"node {self.node!r} is not among the members ({', '.join(sorted(self.members))}): add it, or attach "
-                "without a vote by coordlib.connect(...)"
+                f"node {self.node!r} is not among the members ({', '.join(sorted(self.members))}): add "
+                "it, or attach without a vote by using coordlib.connect(...)"
             )
         if self.data_dir is None and len(self.members) > 1:
             raise ConfigError(
-                "data_dir is missing: a member keeps its vote and its log there, and loses acknowledged writes without. "
-                "Give a directory of its own on a local disk"
+                "data_dir is missing: a member keeps its vote and its log there, and would lose "
+                "acknowledged writes without it. Give it a directory of its own on a local disk"
             )
         if self.data_dir is not None and (not isinstance(self.data_dir, str) or not self.data_dir):
-            raise ConfigError(f"data_dir is a path; got {self.data_dir!r}")
+            raise ConfigError(f"data_dir must be a path; got {self.data_dir!r}")
 
     def _check_for_etcd(self) -> None:
-        """`node` and `members` may be empty. The driver then chooses a name and an endpoint."""
+        """
+        Validate the settings of a member whose log is in etcd. If `node` and `members` are empty, the driver fills them
+        in.
+        """
         EtcdAddress.parse(self.log, self.cluster)
         if self.data_dir is not None or self.bootstrap:
             raise ConfigError(
-                "a member with its log in etcd has neither data_dir nor bootstrap: remove them. If the directory has a "
-                "cluster, take it to etcd with `coordlib move` first"
+                "a member with its log in etcd has neither data_dir nor bootstrap: remove them. If the "
+                "directory contains a cluster, transfer it to etcd with `coordlib move` first"
             )
         if self.node != "":
             check_name(self.node, "node")
         if not isinstance(self.members, Mapping) or (self.members and self.node not in self.members):
             raise ConfigError(
-                "with the log in etcd, members only tells the endpoint of this member: give {node: endpoint}, or leave it out"
+                "with the log in etcd, members only sets the endpoint of this member: give {node: "
+                "endpoint}, or leave it out"
             )
         if self.members:
             check_endpoint(self.endpoint, f"the endpoint of member {self.node!r}")
 
     @property
     def endpoint(self) -> str:
-        """With the log in etcd, it may be open until the start. Then its port is 0."""
+        """This member's endpoint. If the log is in etcd and no endpoint was configured, the port is 0 until start-up."""
         return self.members.get(self.node, "tcp://0.0.0.0:0")
 
     @property
     def directory(self) -> str | None:
         """
-        Through it the processes of this host share the member. None: only one process can use it.
+        The directory through which the processes on this host share the member, or None if only one process can use it.
 
-        With the log in etcd it is a private temporary directory, whose name says which member it is for.
+        If the log is in etcd, this is a private temporary directory whose name is derived from the member's identity.
         """
         return (self.runtime_dir or self._find_runtime_dir(create=False)) if self.log else self.data_dir
 
     def with_directory(self) -> MemberSettings:
-        """Return the settings for one start. With the log in etcd, create `directory` and fix its name."""
+        """
+        Return the settings to start the member with. If the log is in etcd, create the temporary directory and record
+        its path.
+        """
         return replace(self, runtime_dir=self._find_runtime_dir(create=True)) if self.log else self
 
     def _find_runtime_dir(self, *, create: bool) -> str:
@@ -423,23 +443,24 @@ class MemberSettings:
 
     @property
     def local_endpoint(self) -> str:
-        """Where the processes of this host reach the member."""
+        """The endpoint at which processes on this host reach the member."""
         return self.local_socket or self.endpoint
 
     def for_shard(self, index: int, count: int) -> MemberSettings:
         """
-        The settings of this member's replica of one shard.
+        Return the settings for this member's replica of shard `index` out of `count`.
 
         Raises:
-            ConfigError: The ports of the shards do not fit.
+            ConfigError: The shard's port is out of range, or is used by another member.
         """
         members = {name: endpoint_of(endpoint, index) for name, endpoint in self.members.items()}
         for name, endpoint in members.items():
             check_endpoint(endpoint, f"the endpoint of shard {index} of member {name!r}")
             if index and endpoint in self.members.values():
                 raise ConfigError(
-                    f"with shards={count} each member listens on {count} ports in a row, so member {name!r} needs "
-                    f"{endpoint}, too. Another member has it: choose ports that are at least {count} apart"
+                    f"with shards={count} each member listens on {count} ports in a row, so member "
+                    f"{name!r} also needs {endpoint}, which another member uses. Choose ports that are at "
+                    f"least {count} apart"
                 )
         return replace(
             self,
@@ -450,14 +471,14 @@ class MemberSettings:
         )
 
     def for_client(self, name: str = "") -> ClientSettings:
-        """The settings of a client on the host of this member."""
+        """Return the settings for a client that runs on the same host as this member."""
         others = [endpoint for member, endpoint in self.members.items() if member != self.node]
         if not others and self.members:
             others = [self.endpoint]
         return ClientSettings(
             cluster=self.cluster,
-            # While the secret is being changed, the socket takes only the newest one. The other members, or else the port of
-            # this one, take both.
+            # During a secret rotation, the local socket accepts only the newest secret. The other members, and this
+            # member's network port, accept both.
             endpoints=tuple(dict.fromkeys((self.local_endpoint, *others))),
             secrets=self.secrets,
             transport=self.transport,
@@ -470,7 +491,10 @@ class MemberSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings:
-    """A client: no vote, no disk. It knows the endpoints of some members and learns the others."""
+    """
+    The configuration of a client, which has no vote or disk. It starts with some members' endpoints and discovers the
+    rest.
+    """
 
     cluster: str
     endpoints: tuple[str, ...]
@@ -479,16 +503,21 @@ class ClientSettings:
     name: str = ""
     timing: Timing = field(default_factory=Timing)
     tuning: Tuning = field(default_factory=Tuning)
-    group: int | None = None  # None: that of shard 0, as the members say
+    group: int | None = None  # None means the group of shard 0, as reported by the members
 
     def __post_init__(self) -> None:
         check_name(self.cluster, "cluster")
         if not self.endpoints:
-            raise ConfigError("no endpoint to connect to: give at least one member's, as tcp://10.0.0.1:7400")
+            raise ConfigError(
+                "no endpoint to connect to: give the endpoint of at least one member, such as tcp://10.0.0.1:7400"
+            )
         for endpoint in self.endpoints:
             check_endpoint(endpoint, "the endpoint to connect to")
 
     def for_shard(self, index: int, count: int) -> ClientSettings:
-        """The settings of a client of one shard. `endpoints` must name the members' first ports, not their local sockets."""
+        """
+        Return the settings for a client of shard `index`. `endpoints` must be the members' base ports, not local
+        sockets.
+        """
         endpoints = tuple(endpoint_of(endpoint, index) for endpoint in self.endpoints)
         return replace(self, endpoints=endpoints, group=group_of(index, count))

@@ -15,10 +15,10 @@
     ├─ IndeterminateError         may have happened, or may still happen
     │  ├─ CommitTimeout · LeadershipLost · CallTimeout · CallLost
     │  └─ TransactionOutcomeUnknown · HeuristicOutcome · VoteMissing
-    ├─ LockLost                   a lock ended while it was in use; a StaleGrant is one, too
+    ├─ LockLost                   a lock was lost while in use; StaleGrant is also a subclass
     ├─ ServiceError               a service raised an exception that it has not declared
     │  └─ ServiceErrorInTransaction (a TransactionAborted) · ServiceErrorOutsideTransaction (an IndeterminateError)
-    ├─ ValueUnreadable            a stored value does not fit the map's value_type
+    ├─ ValueUnreadable            a stored value does not match the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
     └─ FatalError                 the node has stopped: StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
 
@@ -95,8 +95,8 @@ class CoordError(Exception):
     """
     Base class of all errors that coordlib raises.
 
-    `details` holds facts such as term, index or leader_hint. They can also be read as attributes of the error.
-    Errors can be pickled.
+    `details` holds extra information, such as `term`, `index` or `leader_hint`. Each item is also available as an
+    attribute of the error. Errors can be pickled.
     """
 
     code: ClassVar[str] = "error"
@@ -115,7 +115,7 @@ class CoordError(Exception):
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def extend_message(self, sentence: str) -> None:
-        """Append a sentence to the message, for a fact that becomes known while the error propagates."""
+        """Append a sentence to the message, to add information while the error propagates."""
         self.message = f"{self.message}. {sentence}"
         self.args = (self.message,)
 
@@ -128,87 +128,100 @@ def _rebuild(kind: type[CoordError], message: str, details: dict[str, Any]) -> C
 
 
 class UsageError(CoordError, ValueError):
-    """The caller made a mistake. Nothing was sent and nothing has changed."""
+    """The library was used incorrectly. Nothing was sent, and nothing has changed."""
 
     code = "usage"
 
 
 class ConfigError(UsageError):
-    """A setting is wrong or contradicts another. The message names the setting and a value that works."""
+    """A setting is invalid or conflicts with another setting. The message names the setting and suggests a valid value."""
 
     code = "config"
 
 
 class ClusterClosed(UsageError):
-    """The handle was closed. Make a new one."""
+    """The cluster object has been closed. Call `start()` to use it again, or create a new one."""
 
     code = "closed"
 
 
 class NotStarted(UsageError):
-    """It is not open. Call `open()` first."""
+    """An object was used before it had been opened. Call its `open()` method first."""
 
     code = "not-started"
 
 
 class ForkedError(UsageError):
-    """It belongs to the parent process: a transaction, a grant, or a cluster without a `data_dir`. Make a new one."""
+    """
+    A forked child used an object that belongs to its parent process.
+
+    This applies to transactions, grants, and clusters without a `data_dir`. Create a new object in the child.
+    """
 
     code = "forked"
 
 
 class FlavourError(UsageError):
-    """A blocking operation was used where an asynchronous one is needed, or the reverse."""
+    """A blocking operation was used where an asynchronous one is needed, or vice versa."""
 
     code = "flavour"
 
 
 class TransportNotFound(UsageError):
-    """No transport of that name is installed."""
+    """The requested transport is not installed."""
 
     code = "transport-not-found"
 
 
 class ResourceNotTwoPhase(UsageError):
-    """A resource without two-phase commit, such as SQLite, was combined with something else in one transaction."""
+    """A resource without two-phase commit, such as SQLite, was used in a transaction that has other participants."""
 
     code = "not-two-phase"
 
 
 class DefiniteError(CoordError):
-    """The operation did not happen and will not happen later."""
+    """Base class of errors which guarantee that the operation did not happen and will not happen later."""
 
     code = "definite"
 
 
 class NotLeader(DefiniteError):
-    """The node is not the leader. `leader_hint` may name the leader."""
+    """The request reached a node that is not the leader. `leader_hint` names the leader, if it is known."""
 
     code = "not-leader"
     retryable = True
 
 
 class NoQuorum(DefiniteError):
-    """No leader with a quorum was reachable in time. The request was never sent to one."""
+    """No leader with a quorum could be reached in time. The request was never sent to a leader, so it is safe to retry."""
 
     code = "no-quorum"
     retryable = True
 
 
 class UpgradeNeeded(DefiniteError):
-    """Some `members` run a version that lacks this operation. Nothing was appended; upgrade them first."""
+    """
+    Some members run a version of coordlib that does not support this operation.
+
+    Nothing was changed. Upgrade the members that the `members` attribute lists, then retry.
+    """
 
     code = "upgrade-needed"
 
 
 class PermissionDenied(DefiniteError):
-    """The client key named `key` does not allow `operation`. Nothing was changed; use a key with a higher role."""
+    """
+    The client key does not permit this operation.
+
+    `key` is the name of the key, and `operation` is what was refused. Nothing was changed. Use a key with a higher
+    role.
+    """
 
     code = "permission-denied"
 
 
 class Overloaded(DefiniteError):
-    """A bounded queue is full. Nothing was appended; wait and retry."""
+    """The request was rejected because a queue is full. Nothing was changed, so wait a moment and retry."""
 
     code = "overloaded"
     retryable = True
@@ -216,7 +229,7 @@ class Overloaded(DefiniteError):
 
 class QuotaExceeded(DefiniteError):
     """
-    The cluster has no room for the request: it would exceed the shared limit that `limit` names, or fill a disk.
+    The request would exceed a cluster-wide limit or fill a disk. `limit` is the name of the limit.
 
     Deletes and releases still work. An argument that is too large on its own raises `UsageError` instead.
     """
@@ -225,19 +238,23 @@ class QuotaExceeded(DefiniteError):
 
 
 class StartError(DefiniteError):
-    """The node could not start. The message says what to do; the handle can then be started again."""
+    """The node could not start. The message explains what to fix, after which you can call `start()` again."""
 
     code = "start"
 
 
 class ConditionFailed(DefiniteError):
-    """The condition of a conditional command did not hold. Nothing was changed."""
+    """The condition of a conditional operation was not met. Nothing was changed."""
 
     code = "condition"
 
 
 class VersionConflict(ConditionFailed):
-    """The stream has other events than expected: it is at `version`. Nothing was changed. Read them, and decide again."""
+    """
+    The stream is not at the expected version. `version` is its current version.
+
+    Nothing was changed. Read the new events, then decide whether to retry.
+    """
 
     code = "version-conflict"
     retryable = True
@@ -259,14 +276,19 @@ class KeyExists(DefiniteError):
 
 
 class RevisionCompacted(DefiniteError):
-    """This revision, position or version is no longer kept, or a restore has lost it. `oldest` is the next one that is kept."""
+    """
+    The requested revision, position or version is no longer available.
+
+    It has either been compacted, or was lost when a backup was restored. `oldest` is the next one that is still
+    available.
+    """
 
     code = "compacted"
     retryable = True
 
     @property
     def is_lost(self) -> bool:
-        """Whether a restore has lost it. Then the caller has seen writes that are gone."""
+        """True if the data was lost when a backup was restored, so the caller has seen writes that no longer exist."""
         return "kept" in self.details
 
 
@@ -278,7 +300,7 @@ class EventDamaged(DefiniteError):
 
 
 class WaitTimeout(DefiniteError, TimeoutError):
-    """What was waited for did not come in time. Nothing was changed by waiting."""
+    """A wait timed out. Nothing was changed."""
 
     code = "wait-timeout"
     retryable = True
@@ -292,80 +314,89 @@ class LockTimeout(DefiniteError, TimeoutError):
 
 
 class LockCancelled(DefiniteError):
-    """`cancel()` ended the wait for a lock. The request was withdrawn, so it will not be granted later."""
+    """The wait for a lock was interrupted by `cancel()`. The request was withdrawn, so it will not be granted later."""
 
     code = "lock-cancelled"
 
 
 class LockLost(CoordError):
     """
-    The lock was lost, and another process may have held it since.
+    The lock was lost, and another process may have acquired it since.
 
-    A release and the end of a block raise this class itself. It is not definite: what was done under the lock stays done.
+    This error is raised when the lock is released or its `with` block exits. It is not a `DefiniteError`, because work
+    that was done under the lock is not undone.
     """
 
     code = "lock-lost"
 
 
 class StaleGrant(LockLost, DefiniteError):
-    """The call needs a lock that is no longer held, for example as the guard of a write. The call did nothing."""
+    """The operation requires a lock that is no longer held, for example as the guard of a write. Nothing was changed."""
 
     code = "stale-grant"
 
 
 class NotHolder(DefiniteError, RuntimeError, ValueError):
-    """The caller released a lock that this handle does not hold, or used a lease of ids that has ended."""
+    """The caller released a lock that the lock object does not hold, or used an id lease that is no longer valid."""
 
     code = "not-holder"
 
 
 class SessionExpired(DefiniteError):
-    """The session has expired, and its locks were released. The request was refused, not executed."""
+    """The session has expired, and its locks have been released. The request was not executed."""
 
     code = "session-expired"
 
 
 class IdLeaseExpired(DefiniteError):
-    """The lease of ids has ended and no new one was granted in time. No id was minted; retry."""
+    """The id lease has expired and could not be replaced in time. No id was generated, so it is safe to retry."""
 
     code = "id-lease-expired"
     retryable = True
 
 
 class IdOverflow(DefiniteError):
-    """The layout has no time units left, so no more ids fit. Continue under another name with a later epoch."""
+    """The timestamp field of the id layout is exhausted. Switch to a generator with a new name and a later epoch."""
 
     code = "id-overflow"
 
 
 class ServiceUnreachable(DefiniteError):
-    """The called application could not be reached. The call was not delivered and will not be."""
+    """The application that hosts the service could not be reached. The call was not delivered, and never will be."""
 
     code = "service-unreachable"
     retryable = True
 
 
 class TransactionAborted(DefiniteError):
-    """The transaction was aborted everywhere. `reason` is a stable word, `gtid` the transaction's id."""
+    """
+    The transaction was aborted by all its participants.
+
+    `reason` is a stable code for the cause, and `gtid` is the id of the transaction.
+    """
 
     code = "transaction-aborted"
 
 
 class TransactionConflict(TransactionAborted):
-    """Another transaction changed data that this one had read. Run it again."""
+    """Another transaction changed data that this transaction had read. Retry the whole transaction."""
 
     code = "transaction-conflict"
     retryable = True
 
 
 class IndeterminateError(CoordError):
-    """The operation may have happened, or may still happen. `request_id` identifies the request in logs."""
+    """
+    Base class of errors that leave the outcome unknown: the operation may have happened, or may still happen.
+
+    `request_id` identifies the request in the logs.
+    """
 
     code = "indeterminate"
 
 
 class CommitTimeout(IndeterminateError, TimeoutError):
-    """The request was sent, but no reply came in time."""
+    """The request was sent, but no reply arrived in time. It may or may not take effect."""
 
     code = "commit-timeout"
 
@@ -389,28 +420,41 @@ class CallLost(IndeterminateError):
 
 
 class TransactionOutcomeUnknown(IndeterminateError):
-    """The outcome of the transaction could not be determined in time. It has one; ask again by `gtid`."""
+    """
+    The outcome of the transaction could not be determined in time.
+
+    The transaction still either commits or aborts as a whole. Pass `gtid` to `Cluster.outcome` later to find out which.
+    """
 
     code = "transaction-unknown"
 
 
 class HeuristicOutcome(IndeterminateError):
-    """A person ended a prepared branch against the decision. People must repair `branches` of `gtid`."""
+    """
+    A prepared branch was manually committed or rolled back, contrary to the transaction's decision.
+
+    The data needs manual repair. `gtid` identifies the transaction, and `branches` lists the affected branches.
+    """
 
     code = "heuristic"
 
 
 class VoteMissing(IndeterminateError):
-    """A callee answered without a vote. The transaction `gtid` aborts, but the callee may have committed by itself."""
+    """
+    The response from a callee did not include a vote.
+
+    The transaction, which `gtid` identifies, is aborted, but the callee may have committed its work independently.
+    """
 
     code = "vote-missing"
 
     @classmethod
     def of(cls, why: str, gtid: bytes) -> VoteMissing:
-        """The error for this reason, with advice."""
+        """Create the error for transaction `gtid`. Its message consists of the explanation `why`, followed by advice."""
         return cls(
-            f"{why}. The transaction is aborted, but a callee without the middleware has committed its work by itself. Check "
-            "its data before you repeat the call, and give it the middleware and this cluster's secret",
+            f"{why}. The transaction is aborted, but a callee without the middleware has committed its "
+            "work independently. Check its data before you repeat the call, and configure it with the "
+            "middleware and this cluster's secret",
             gtid=gtid,
         )
 
@@ -433,20 +477,22 @@ class ServiceErrorInTransaction(ServiceError, TransactionAborted):
 
 
 class ServiceErrorOutsideTransaction(ServiceError, IndeterminateError):
-    """A service raised an exception outside of a transaction. Whatever the method had done before that stays done."""
+    """A service raised an exception outside a transaction. Any changes that the method had already made remain in effect."""
 
     code = "service-error-outside-transaction"
 
 
 class ValueUnreadable(CoordError):
     """
-    A stored value does not fit the `value_type` or the codec of its map.
+    A stored value does not match the `value_type` or the codec of its map.
 
-    `map` and `key` tell which one, and `value` is what was stored, without the type. Reads have changed nothing. `pop()`,
-    `popitem()` and `setdefault()` have done their work, and only their result could not be made. A write raises it if it would
-    erase fields that only another version of the class knows: then nothing was written.
+    `map` and `key` identify the entry, and `value` is the stored value without type conversion. A read that raises this
+    error has changed nothing. `pop()`, `popitem()` and `setdefault()` have taken effect, and only their result could
+    not be converted. A write raises it, and writes nothing, if it would erase fields that only another version of the
+    class defines.
 
-    A call of a service raises it if the result does not fit the caller's annotation. The operation has run.
+    A service call raises it if the result does not match the caller's annotation. In that case the call has been
+    executed.
     """
 
     code = "value-unreadable"
@@ -465,7 +511,7 @@ class LocalProtocolError(ProtocolError):
 
 
 class RemoteProtocolError(ProtocolError):
-    """A peer sent input that no correct peer sends. The input was dropped."""
+    """A peer sent data that violates the protocol. The data was discarded."""
 
     code = "remote-protocol"
 
@@ -477,13 +523,16 @@ class AuthenticationError(ProtocolError):
 
 
 class FatalError(CoordError):
-    """The node has stopped to avoid wrong results. Read the message, then restart the process."""
+    """
+    The node has stopped to avoid returning incorrect results. Fix the cause given in the message, then restart the
+    process.
+    """
 
     code = "fatal"
 
 
 class StorageCorrupt(FatalError):
-    """The disk returns other data than was written, and a crash cannot explain it."""
+    """The data on disk differs from what was written, in a way that a crash cannot explain."""
 
     code = "storage-corrupt"
 
@@ -495,29 +544,33 @@ class StorageFailed(FatalError):
 
 
 class StorageFull(StorageFailed):
-    """The disk is full. Free space, then restart."""
+    """The disk is full. Free some space, then restart the process."""
 
     code = "storage-full"
 
 
 class MemberRemoved(FatalError):
-    """This member was removed from its cluster, or replaced. Its directory is of no more use. `node` is its name."""
+    """
+    This member has been removed from its cluster or replaced, so its data directory can no longer be used.
+
+    `node` is the name of the member.
+    """
 
     code = "member-removed"
 
 
 class InvariantViolation(FatalError):
-    """A bug: an invariant does not hold. The node stopped to avoid wrong results."""
+    """An internal invariant was violated, which indicates a bug. The node has stopped to avoid incorrect results."""
 
     code = "invariant"
 
 
 def invariant(condition: object, message: str, *args: object) -> None:
     """
-    Raise InvariantViolation unless `condition` holds. Works under `python -O` too.
+    Raise `InvariantViolation` unless `condition` is true. Unlike `assert`, this also works under `python -O`.
 
     Args:
-        message: %-format for `args`, formatted only on failure.
+        message: A %-style format string for `args`. It is only formatted if the check fails.
     """
     if not condition:
         raise InvariantViolation(message % args if args else message)

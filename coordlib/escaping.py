@@ -21,7 +21,7 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """Escape a text that has line breaks of its own. Later lines are indented, so that none can pass for a new message."""
+    """Escape multi-line text, and indent all lines after the first so that they cannot be mistaken for a new message."""
     first, *others = map(printable, text.split("\n"))
     return "\n".join(
         [first, *(line if not line or line.startswith("  ") else f"  {line}" for line in others)]
@@ -29,7 +29,7 @@ def printable_lines(text: str) -> str:
 
 
 def escape_record(record: logging.LogRecord) -> bool:
-    """Escape the message and the traceback of a record, as a log filter. Other attributes are data, and stay as they are."""
+    """Escape the message and traceback of a log record, leaving its other attributes unchanged. Use this as a log filter."""
     try:
         message = record.getMessage()
     except Exception:

@@ -1,17 +1,17 @@
 """
-Forks: the only module that has fork hooks or compares process ids.
+Fork handling. This is the only module that registers fork hooks or compares process ids.
 
-gunicorn, Celery and multiprocessing fork. A child inherits descriptors, locks and keys, but no threads. So state that
-belongs to one process is either made anew in the child (`PerProcess`), or is released there (`register`).
+gunicorn, Celery and multiprocessing all fork. A child inherits file descriptors, locks and keys, but not threads. State
+that belongs to one process is therefore either recreated in the child (`PerProcess`) or released there (`register`).
 
-Some servers (uWSGI) fork in C and call no hooks. `process` notices such a fork at the child's first call, and runs the hooks
-then.
+Some servers, such as uWSGI, fork in C without calling any hooks. `process` detects such a fork on its first call in the
+child, and runs the hooks at that point.
 """
 
 from __future__ import annotations
 
-# First, because a fork calls the hooks in reverse order, and that of logging takes a lock. A module that is being imported may
-# need this lock, and our hook waits for the import.
+# Import logging first, because fork hooks run in reverse order and its hook takes a lock. A module that is being
+# imported may need that lock, and our hook waits for the import.
 import logging  # noqa: F401
 import os
 import threading
@@ -39,11 +39,11 @@ T = TypeVar("T")
 
 class Process:
     """
-    Identifies one process. Compare it with `is`: unlike a process id, it is never used again.
+    The identity of a process. Unlike a process id, it is never reused. Compare instances with `is`.
 
     Attributes:
-        starts_program: The thread that held `starting` has forked it, so it is about to execute a program. `subprocess`
-            calls no hooks in such a child, but its replacement by gevent does.
+        starts_program: True if the process was forked by the thread that held `starting`, and so is about to execute
+            another program. `subprocess` does not run fork hooks in such a child, but gevent's replacement for it does.
     """
 
     __slots__ = ("pid", "starts_program")
@@ -56,22 +56,24 @@ class Process:
 class _Inherited(Protocol):
     def after_fork_in_child(self) -> None:
         """
-        Close inherited descriptors and forget keys, without disturbing the parent. Must not wait or raise.
+        Close inherited file descriptors and discard keys, without affecting the parent process.
 
-        The hooks of different owners run in any order.
+        This method must not block or raise. The hooks of different objects run in no particular order.
         """
 
 
-# Process-wide on purpose: a fork copies the process, whoever holds the handles.
+# Deliberately global, because a fork copies the whole process, including every cluster object.
 _current = Process(os.getpid())
 _registered: weakref.WeakSet[_Inherited] = weakref.WeakSet()
 _kept: weakref.WeakSet[object] = weakref.WeakSet()
-_entering: dict[int, threading.RLock] = {}  # by process id: a lock of the parent may be held for ever
+_entering: dict[int, threading.RLock] = {}  # by process id, because an inherited lock may never be released
 
 starting = threading.RLock()
 """
-Held while a thread starts a program. A fork waits for that: the child would inherit a pipe, and the thread would wait until
-the child has ended.
+Held while a thread starts a subprocess.
+
+Forks wait for this lock, because the child would otherwise inherit a pipe, and the thread would block until that child
+exits.
 """
 
 importing = threading.RLock()
@@ -82,20 +84,20 @@ because a child that inherits a half-imported module hangs as soon as it needs t
 
 
 def process() -> Process:
-    """The calling process."""
+    """Return the identity of the current process. If this is a child whose fork hooks have not run yet, run them first."""
     if _current.pid != os.getpid():
         _enter_child()
     return _current
 
 
 class PerProcess(Generic[T]):
-    """A value of which each process has its own. A forked child makes it at its first `get`."""
+    """Holds a separate value for each process. A forked child creates its own value on its first call to `get`."""
 
     __slots__ = ("_make", "_values")
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
-        # The values of ancestors stay: their finalisers would close what the ancestors still use.
+        # Keep the values of ancestor processes, because their finalisers would close resources that are still in use.
         self._values: dict[Process, T] = {}
 
     def get(self) -> T:
@@ -103,15 +105,15 @@ class PerProcess(Generic[T]):
         try:
             return self._values[here]
         except KeyError:
-            return self._values.setdefault(here, self._make())  # one step: of two threads, the first wins
+            return self._values.setdefault(here, self._make())  # atomic, so the first thread wins
 
 
 def register(owner: _Inherited, *, is_kept: bool = True) -> None:
     """
-    Call `owner.after_fork_in_child` once in each child that is forked from now on. `owner` is not kept alive here.
+    Arrange for `owner.after_fork_in_child` to be called once in each future child. Only a weak reference is held.
 
     Args:
-        is_kept: Also `keep` it. False if its finalisers do no harm in a child.
+        is_kept: If True, also call `keep(owner)`. Pass False if the object's finalisers are harmless in a child.
     """
     process()
     _registered.add(owner)
@@ -121,17 +123,18 @@ def register(owner: _Inherited, *, is_kept: bool = True) -> None:
 
 def keep(owner: object) -> None:
     """
-    Never finalise `owner` in a forked child, not even at the exit of the interpreter. It is not kept alive here.
+    Prevent `owner` from being finalised in forked children, even at interpreter exit. The parent holds only a weak
+    reference.
 
-    Closing inherited ZeroMQ objects would wait for threads that the child does not have. SQLite would delete the parent's
-    write-ahead log.
+    Closing inherited ZeroMQ objects would wait for threads that the child does not have, and SQLite would delete the
+    parent's write-ahead log.
     """
     process()
     _kept.add(owner)
 
 
 def unregister(owner: Any) -> None:
-    """Undo `register` and `keep`. Idempotent."""
+    """Undo `register` and `keep` for `owner`. Do nothing if it is not registered."""
     _registered.discard(owner)
     _kept.discard(owner)
 
@@ -139,7 +142,7 @@ def unregister(owner: Any) -> None:
 @contextmanager
 def importing_extra(extra: str) -> Iterator[None]:
     """
-    `importing`, for modules that need an extra of coordlib.
+    Hold the `importing` lock while importing modules that need the optional dependency `coordlib[extra]`.
 
     Raises:
         ConfigError: The extra is not installed.
@@ -152,19 +155,19 @@ def importing_extra(extra: str) -> Iterator[None]:
 
 
 def _enter_child(*, starts_program: bool = False) -> None:
-    """Run the hooks. Other threads of a child without hooks wait here until that is done."""
+    """Run the fork hooks in a new child process. If other threads call this at the same time, they wait until it is done."""
     global _current
     pid = os.getpid()
     with _entering.setdefault(pid, threading.RLock()):
         if abs(_current.pid) == pid:
-            return  # another thread has run them, or a hook is calling
+            return  # another thread has run them, or the caller is a hook
         _current = Process(-pid, starts_program=starts_program)
-        with ExitStack() as hooks:  # an error of one hook does not skip the others
+        with ExitStack() as hooks:  # a failing hook does not prevent the others from running
             hooks.callback(setattr, _current, "pid", pid)
             for owner in _take_all(_registered):
                 hooks.callback(owner.after_fork_in_child)
             for kept in _take_all(_kept):
-                import ctypes  # a process that does not fork does not load it
+                import ctypes  # only needed after a fork
 
                 ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
 

@@ -1,8 +1,9 @@
 """
-Checks that keep the users of one host out of each other's files.
+File ownership checks that stop the users of a host from interfering with each other.
 
-Root can write anywhere, so a command that it runs in a service's directory would leave files that lock the service out. And in
-a directory such as /tmp, any user can take a name first, or point it somewhere else. On Windows these checks do nothing.
+Root can write anywhere, so a command that it runs in a service's directory could leave files that the service cannot
+access. In a directory such as /tmp, any user can claim a name first, or make it a link to somewhere else. On Windows
+these checks do nothing.
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ def is_root() -> bool:
 
 
 def chown_command(path: str, uid: int) -> str:
-    """Return the command that gives `path` and everything in it to a user."""
+    """Return a shell command, quoted for a message, that makes user `uid` the owner of `path` and its contents."""
     return f"`chown -R {describe_user(uid)} {shlex.quote(path)}`"
 
 
 def chown_advice(error: OSError, directory: str) -> str:
-    """Return a sentence to append to the message of `error` if a file of another user has caused it, and otherwise ""."""
+    """Return advice to append to the message of `error` if it was caused by another user's file, or else an empty string."""
     if error.errno != errno.EACCES or not HAS_USER_IDS:
         return ""
     path = os.path.abspath(error.filename or directory)
@@ -68,10 +69,10 @@ def nearest_directory(path: str) -> str:
 
 def check_directory(path: str) -> None:
     """
-    Check that this process may create its private files in a directory, which need not exist yet.
+    Check that this process can safely create private files in the directory `path`, which need not exist yet.
 
     Raises:
-        PermissionError: Another user has planted the directory, or this is root and the directory is another user's.
+        PermissionError: Another user may have planted the directory, or this process is root and another user owns it.
     """
     existing = nearest_directory(path)
     status = os.stat(existing)
@@ -86,7 +87,7 @@ def check_directory(path: str) -> None:
 
 
 def check_not_planted(path: str) -> None:
-    """Raise PermissionError if `path` leads through something that another user has put into a world-writable directory."""
+    """Raise `PermissionError` if a component of `path` is in a world-writable directory and is owned by another user."""
     for part, status in _foreign_parts(path):
         if part.parent.stat().st_mode & stat.S_IWOTH:
             raise PermissionError(
@@ -97,7 +98,7 @@ def check_not_planted(path: str) -> None:
 
 
 def check_links(path: str) -> None:
-    """Raise PermissionError if `path` leads through a symbolic link of another user."""
+    """Raise `PermissionError` if a component of `path` is a symbolic link that another user owns."""
     for part, status in _foreign_parts(path):
         if stat.S_ISLNK(status.st_mode):
             raise PermissionError(
@@ -108,7 +109,7 @@ def check_links(path: str) -> None:
 
 
 def _foreign_parts(path: str, links_left: int = 8) -> Iterator[tuple[Path, os.stat_result]]:
-    """Yield the existing parts of a path, and of its links' targets, that belong neither to this user nor to root."""
+    """Yield the existing components of `path` and of its link targets that are owned by neither this user nor root."""
     if not HAS_USER_IDS:
         return
     whole = Path(path).absolute()
@@ -127,12 +128,13 @@ def _foreign_parts(path: str, links_left: int = 8) -> Iterator[tuple[Path, os.st
 
 def private_directory(stem: str, *, create: bool) -> str:
     """
-    Return this user's directory among `stem`, `stem-1`, `stem-2` and so on, skipping the names that other users have taken.
+    Return this user's private directory among `stem`, `stem-1`, `stem-2` and so on, skipping names taken by other
+    users.
 
-    An existing directory comes first, so that this user's processes agree even after an earlier name has become free.
+    An existing directory is preferred, so that this user's processes agree even after an earlier name has become free.
 
     Args:
-        create: Create the directory now, before another user can. An error is left to whoever uses the directory.
+        create: Create the directory now, before another user can. Errors are ignored here, and surface when it is used.
     """
     parent, name = os.path.split(stem)
     with suppress(OSError):
@@ -151,7 +153,7 @@ def private_directory(stem: str, *, create: bool) -> str:
 
 
 def is_private(path: str) -> bool:
-    """Return whether `path` is a directory, and not a link to one, that only this user can access."""
+    """Return True if `path` is a directory, rather than a link to one, and only this user can access it."""
     try:
         status = os.lstat(path)
     except OSError:

@@ -1,4 +1,4 @@
-"""What all users of a cluster share and can fill up: when to warn, and how to make room. The limits are enforced elsewhere."""
+"""Warnings, errors and advice for the limits that all users of a cluster share. The limits are enforced elsewhere."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coordlib.errors import QuotaExceeded, UsageError
 __all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "too_large", "warnings_of"]
 
 Quotas: TypeAlias = dict[str, tuple[int, int]]
-"""The name of a limit -> how much of it is used, and its value."""
+"""Maps the name of each limit to its current usage and its maximum."""
 
 WARNING_SHARE: Final = 0.8
 
@@ -20,26 +20,26 @@ REMEDIES: Final = {
     "state_size_bytes_max": "delete keys (`coordlib map ls` shows the sizes), counters or streams",
     "maps_max": "clear maps that are no longer needed (`coordlib map ls` shows them)",
     "counters_max": "set counters that are no longer needed to 0",
-    "sessions_max": "close handles that are no longer needed",
+    "sessions_max": "close cluster objects that are no longer needed",
     "acquisitions_max": "release locks (`coordlib locks` shows them)",
     "services_max": "stop hosts of services that are no longer needed",
-    "id_generators_max": "use the names of ids that exist, because a name is never forgotten",
-    "id_workers_max": "close handles that mint ids, so that their workers are used again",
+    "id_generators_max": "reuse existing generator names, because a name is never removed",
+    "id_workers_max": "close cluster objects that generate ids, so that their workers can be reused",
     "tx_outcomes_max": "finish transactions (`coordlib tx in-doubt` shows them)",
     "eventual_maps_max": "use fewer eventual maps in this process, for example one with a prefix in its keys",
     "eventual_size_bytes_max": "delete keys of eventual maps",
     "eventual_total_bytes_max": "wait until deletions are forgotten, after three days, and give new keys a ttl",
 }
 """
-Every shared limit. The others bound one value, one request or one session, or the oldest data gives way.
+Advice for each shared limit. The other limits apply to a single value, request or session, or evict the oldest data.
 
-Disk: the texts are in errors, which the state keeps as replies.
+Disk: these texts appear in errors, which the replicated state stores as replies.
 """
 
 
 def exceeded(limit: str, maximum: int, wanted: int) -> QuotaExceeded:
-    """The error that names the limit, its value and the value that was needed."""
-    remedy = f". To go on, {REMEDIES[limit]}" if limit in REMEDIES else ""
+    """Return the error for a request that needs `wanted` units of the shared limit `limit`, which allows only `maximum`."""
+    remedy = f". To continue, {REMEDIES[limit]}" if limit in REMEDIES else ""
     return QuotaExceeded(
         f"{limit} is {maximum}, this needs {wanted}; deletes and releases still work{remedy}",
         limit=limit,
@@ -59,7 +59,7 @@ def too_large(what: str, limit: str, maximum: int, wanted: int) -> UsageError:
 
 
 def warnings_of(quotas: Mapping[str, Sequence[int]]) -> dict[str, str]:
-    """A text for each limit that is nearly reached."""
+    """Return a warning message for each limit that is nearly reached, keyed by the name of the limit."""
     return {
         limit: (
             f"{100 * used // maximum} % of {limit} ({maximum:,}) are used. At the limit, calls raise QuotaExceeded: "

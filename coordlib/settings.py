@@ -1,8 +1,9 @@
 """
 The table of all settings, and the code that reads them from arguments, a TOML file and the environment.
 
-Of these three sources, the first one that has a setting wins. Options of the command line count as arguments. This module
-only converts values: the classes of `coordlib.config` check them. `local_dir` stands for all settings that name a cluster.
+The sources take precedence in that order, and command-line options count as arguments. This module only converts
+values, which the classes in `coordlib.config` then validate. `local_dir` replaces all the settings that identify a
+cluster.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from coordlib.wire.keys import generate_secret
 
 
 class SettingType(NamedTuple):
-    """A type of value."""
+    """The type of a setting, which determines how its value is parsed and how it is shown in help texts."""
 
     form: str
-    """How it looks as text, for help and errors."""
+    """The format of the value, as shown in help texts and error messages."""
     parse: Callable[[str], Any]
-    """Converts the text of a variable, of an option, or of a string in TOML. Raises ValueError."""
+    """Parses the text of an environment variable, an option or a TOML string. Raises `ValueError` if it is invalid."""
     toml_types: tuple[type, ...] = ()
-    """The other types that it may have in TOML."""
+    """The TOML types that are accepted in addition to strings."""
 
 
 def _split(text: str) -> list[str]:
@@ -65,43 +66,48 @@ BOTH: Final = MEMBER | CLIENT
 
 
 class Setting(NamedTuple):
-    """A row of the table. Its name is also the argument and the key in TOML: see `option_of` and `variable_of`."""
+    """
+    The definition of one setting.
+
+    Its key in `SETTINGS` is also its argument name and its TOML key. `option_of` and `variable_of` derive its other
+    names.
+    """
 
     kind: SettingType
     roles: frozenset[str]
-    """Whether members, clients or both obey it."""
+    """The roles to which the setting applies: members, clients or both."""
     help: str | None
-    """None: it is no option, because other users of the machine can read the command line."""
+    """The help text of the command-line option, or None if there is no option because the value is secret."""
     default: object = None
-    """None: it has none, or not the same one everywhere."""
+    """The default value, or None if there is none or it depends on the context."""
 
 
 SETTINGS: Final = {
     "cluster": Setting(TEXT, BOTH, "name of the cluster"),
     "node": Setting(TEXT, MEMBER, "name of this member"),
     "members": Setting(MEMBERS, BOTH, "all members, including this one"),
-    "endpoints": Setting(TEXTS, CLIENT, "some members, for example tcp://10.0.0.1:7400"),
-    "log": Setting(TEXT, BOTH, "keep the log in etcd, not in a directory: etcd://HOST:PORT,..."),
+    "endpoints": Setting(TEXTS, CLIENT, "endpoints of one or more members, for example tcp://10.0.0.1:7400"),
+    "log": Setting(TEXT, BOTH, "keep the log in etcd instead of a directory: etcd://HOST:PORT,..."),
     "secret": Setting(TEXTS, BOTH, None),
-    "secret_file": Setting(PATH, BOTH, "a file with the secret, or several, newest first"),
-    "data_dir": Setting(PATH, MEMBER, "the directory of this member; no other node uses it"),
-    "local_dir": Setting(PATH, BOTH, "for development and tests: a whole cluster in this directory"),
-    "bind": Setting(TEXT, MEMBER, "listen here instead of at this member's endpoint"),
+    "secret_file": Setting(PATH, BOTH, "a file with the secret, or with several secrets, newest first"),
+    "data_dir": Setting(PATH, MEMBER, "this member's data directory, which no other node may use"),
+    "local_dir": Setting(PATH, BOTH, "for development and tests: keep a whole cluster in this directory"),
+    "bind": Setting(TEXT, MEMBER, "listen on this address instead of this member's endpoint"),
     "transport": Setting(TEXT, BOTH, "name of the transport", "zmq"),
-    "isolation": Setting(TEXT, MEMBER, "run the member in a 'process' of its own, or on a 'thread'"),
-    "shards": Setting(INTEGER, MEMBER, "the same on all members, for ever", 1),
-    "bootstrap": Setting(FLAG, MEMBER, "form a new cluster with a quorum of members"),
+    "isolation": Setting(TEXT, MEMBER, "run the member in its own 'process', or on a 'thread'"),
+    "shards": Setting(INTEGER, MEMBER, "number of shards, which is permanent and the same on all members", 1),
+    "bootstrap": Setting(FLAG, MEMBER, "form a new cluster without waiting for more than a quorum"),
     "reads": Setting(TEXT, MEMBER, "confirm linearizable reads by 'lease' or by 'quorum'", "lease"),
-    "priority": Setting(INTEGER, MEMBER, "0 to 100; the healthy member with the highest one leads", 1),
+    "priority": Setting(INTEGER, MEMBER, "0 to 100; the healthy member with the highest priority leads", 1),
     "heartbeat": Setting(NUMBER, BOTH, "seconds between the leader's heartbeats", 0.05),
-    "election_timeout": Setting(RANGE, BOTH, "seconds without a leader until an election", (0.3, 0.6)),
-    "session_ttl": Setting(NUMBER, BOTH, "seconds until the locks of a lost process are free", 10.0),
-    "drift_bound": Setting(NUMBER, BOTH, "the rates of clocks differ by less than this fraction", 0.01),
+    "election_timeout": Setting(RANGE, BOTH, "seconds without a leader before an election", (0.3, 0.6)),
+    "session_ttl": Setting(NUMBER, BOTH, "seconds until a lost process's locks are released", 10.0),
+    "drift_bound": Setting(NUMBER, BOTH, "maximum difference between clock rates, as a fraction", 0.01),
     "request_timeout": Setting(NUMBER, BOTH, "seconds that a call waits for the cluster", 10.0),
-    "start_timeout": Setting(NUMBER, BOTH, "seconds that the start waits for a leader; default: one day"),
+    "start_timeout": Setting(NUMBER, BOTH, "seconds to wait for a leader at start-up; default: one day"),
 }
 
-# A source that has one setting of such a group hides the whole group in the weaker sources.
+# If a source has any setting of such a group, the whole group is ignored in sources with lower precedence.
 _SECRET: Final = ("secret", "secret_file")
 _ADDRESSES: Final = ("endpoints", "members", "log")
 
@@ -137,7 +143,10 @@ def load_member(
     environment: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """
-    Return the keyword arguments of `Cluster`. An argument that is None counts as not given.
+    Collect a member's settings from `arguments`, the TOML file `path` and the environment, as keyword arguments for
+    `Cluster`.
+
+    Arguments that are None are ignored.
 
     Raises:
         ConfigError: A setting is missing, unknown or malformed, or a file cannot be read.
@@ -149,14 +158,14 @@ def load_member(
 
 
 def load_client(arguments: Mapping[str, object], path: FilePath | None = None) -> dict[str, Any]:
-    """Like `load_member`, but return the values for `make_client_settings`."""
+    """Collect a client's settings from the arguments, a TOML file and the environment, for `make_client_settings`."""
     values = _load(CLIENT, [_SECRET, _ADDRESSES], arguments, path, None)
     _require(values, ["cluster"] if values.keys() & _ADDRESSES else ["cluster", "endpoints"])
     return values
 
 
 def load_secret(arguments: Mapping[str, object], path: FilePath | None = None) -> dict[str, Any]:
-    """Like `load_client`, but for a command that needs only the name of the cluster and its secret."""
+    """Collect settings as `load_client` does, for a command that needs only the cluster's name and secret."""
     values = _load(CLIENT, [_SECRET], arguments, path, None)
     _require(values, ["cluster"])
     return values
@@ -164,10 +173,10 @@ def load_secret(arguments: Mapping[str, object], path: FilePath | None = None) -
 
 def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
     """
-    Add the defaults to the result of `load_client`, and check all values.
+    Build `ClientSettings` from the result of `load_client`, filling in defaults and validating all values.
 
     Raises:
-        ConfigError: A setting is wrong or contradicts another.
+        ConfigError: A setting is invalid or conflicts with another setting.
     """
     values: dict[str, Any] = {**_CLIENT_DEFAULTS, **given}
     endpoints = given.get("endpoints", given.get("members", {}).values())
@@ -192,10 +201,10 @@ def timing_of(values: Mapping[str, Any]) -> Timing:
 
 def convert(name: str, value: object, where: str) -> Any:
     """
-    Return the value of a setting that was given as text or in TOML.
+    Convert `value`, which is either text or a TOML value, to the type of the setting `name`.
 
     Raises:
-        ConfigError: It is malformed. The message begins with `where`.
+        ConfigError: The value is malformed. The message begins with `where`.
     """
     kind = SETTINGS[name].kind
     if type(value) in kind.toml_types:
@@ -215,7 +224,7 @@ def _load(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """Merge the sources, and replace `local_dir` and `secret_file` by what they stand for."""
+    """Merge the settings from the arguments, the file and the environment, then expand `local_dir` and `secret_file`."""
     names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
     values = _read_environment(os.environ if environment is None else environment, names)
     in_file = {} if path is None else _read_file(os.fspath(path), names)
@@ -224,12 +233,12 @@ def _load(
         hidden = {name for group in groups if stronger.keys() & group for name in group}
         values = {name: value for name, value in values.items() if name not in hidden} | stronger
     if "local_dir" in values:
-        # A stray `local_dir` in production would give each host its own locks.
-        # So it is refused beside the settings of a real cluster.
+        # A stray `local_dir` in production would give each host its own locks, so it cannot be combined with the
+        # settings of a real cluster.
         if others := [name for name in NOT_WITH_LOCAL_DIR if name in values]:
             raise ConfigError(
-                f"local_dir (COORDLIB_LOCAL_DIR) makes a cluster for development, but these settings name another one: "
-                f"{', '.join(others)}. Remove either them or local_dir"
+                "local_dir (COORDLIB_LOCAL_DIR) creates a cluster for development, but these settings "
+                f"name another one: {', '.join(others)}. Remove either these settings or local_dir"
             )
         values |= _local_cluster(os.path.abspath(values.pop("local_dir")))
     if "secret_file" in values:
@@ -240,7 +249,10 @@ def _load(
 
 
 def _local_cluster(directory: str) -> dict[str, Any]:
-    """The settings of a cluster with one member and no port. The first process makes its directory and its secret."""
+    """
+    Return the settings of a single-member development cluster in `directory`, creating the directory and secret if
+    needed.
+    """
     import tempfile  # only for development
 
     secret_file = f"{directory}/secret"
@@ -250,8 +262,8 @@ def _local_cluster(directory: str) -> dict[str, Any]:
             os.makedirs(directory, 0o700, exist_ok=True)
             with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as draft, suppress(FileExistsError):
                 draft.write(generate_secret(os.urandom).encode())
-                os.link(draft.name, secret_file)  # atomic, so all processes read the same
-        if not ownership.is_root():  # root may visit the cluster of any user
+                os.link(draft.name, secret_file)  # atomic, so all processes read the same secret
+        if not ownership.is_root():  # root may access any user's cluster
             ownership.check_not_planted(secret_file)
     except OSError as exc:
         advice = ownership.chown_advice(exc, directory)
@@ -275,7 +287,7 @@ def _require(values: Mapping[str, object], names: Iterable[str]) -> None:
 
 
 def _read_environment(environment: Mapping[str, str], names: Container[str]) -> dict[str, Any]:
-    """Read these settings. An empty variable counts as not set."""
+    """Read the settings in `names` from COORDLIB_* variables. Empty variables are treated as unset."""
     # `Cluster.asgi` reads the first of these, and `coordlib locks run` sets the second.
     known = ["http_token", "lock_token", *SETTINGS]
     found = {}
@@ -292,7 +304,7 @@ def _read_environment(environment: Mapping[str, str], names: Container[str]) -> 
 
 def _is_service_link(variable: str, value: str) -> bool:
     """
-    Whether Kubernetes has set this variable, for a Service with a name like "coordlib" or "coordlib-demo".
+    Return True if Kubernetes set this variable for a Service with a name such as "coordlib" or "coordlib-demo".
 
     Every container gets such variables, for example COORDLIB_PORT=tcp://10.96.0.12:7400.
     """
@@ -301,7 +313,7 @@ def _is_service_link(variable: str, value: str) -> bool:
 
 
 def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
-    """Read these settings. Paths are relative to the file."""
+    """Read the settings in `names` from a TOML file. Relative paths are resolved against the directory of the file."""
     import tomllib  # only for settings in a file
 
     try:
@@ -332,10 +344,12 @@ def _read_secrets(path: str) -> list[str]:
 
 
 def _did_you_mean(unknown: str, known: Iterable[str], form: Callable[[str], str]) -> str:
-    """The known names for people, or only the one that is nearly the same as `unknown`."""
+    """Return a hint that suggests the closest match for `unknown`, or lists all known names if none is close."""
     import difflib  # only for an error
 
     similar = difflib.get_close_matches(unknown, known, 1, 0.7)
     return (
-        f"did you mean {form(similar[0])}?" if similar else f"known are {', '.join(map(form, sorted(known)))}"
+        f"did you mean {form(similar[0])}?"
+        if similar
+        else f"the known names are {', '.join(map(form, sorted(known)))}"
     )

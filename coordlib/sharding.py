@@ -1,7 +1,7 @@
 """
-Where names and shards are. See docs/internals/adr/0015-shards.md.
+The mapping from names to shards, and from shards to endpoints and directories. See docs/internals/adr/0015-shards.md.
 
-Wire, Disk: all of this is fixed for ever. After a change, a cluster would look for its data in the wrong shard.
+Wire, Disk: none of this may ever change, or existing clusters would look for their data in the wrong shard.
 """
 
 from __future__ import annotations
@@ -30,18 +30,20 @@ __all__ = [
 
 SHARDS_MAX: Final = 64
 EVENTS_TAG: Final = "events"
-"""The tag of streams without braces. It belongs to shard 0."""
+"""The hash tag of streams whose names have no braces. It always maps to shard 0."""
 
 
 def check_count(count: object) -> int:
     if type(count) is not int or not 1 <= count <= SHARDS_MAX:
-        raise ConfigError(f"shards is a whole number from 1 to {SHARDS_MAX}; got {count!r}")
+        raise ConfigError(f"shards must be a whole number from 1 to {SHARDS_MAX}; got {count!r}")
     return count
 
 
 def tag_of(name: str, default: str = "") -> str:
     """
-    The text between the first "{" and the next "}". If there is none: the default, or else the whole name.
+    Return the hash tag of `name`, which is the text between the first "{" and the next "}".
+
+    If the name has no tag, return `default`, or the whole name if `default` is empty.
 
     Source: Redis Cluster specification, "Hash tags".
     """
@@ -50,19 +52,23 @@ def tag_of(name: str, default: str = "") -> str:
 
 
 def shard_of(tag: str, count: int) -> int:
-    """The index of the shard that has the names with this tag."""
+    """Return the index of the shard, out of `count`, that stores the names with this hash tag."""
     if tag == EVENTS_TAG:
         return 0
     return int.from_bytes(sha256(tag.encode(errors="replace")).digest()[:8]) % count
 
 
 def group_of(index: int, count: int) -> int:
-    """The number of a shard's Raft group. It has the count, so nodes that count differently never work together."""
+    """
+    Return the Raft group number of shard `index`.
+
+    The number also encodes `count`, so that nodes that disagree on the number of shards never join the same group.
+    """
     return 0 if count == 1 else count * 256 + index
 
 
 def place_of(group: int) -> tuple[int, int]:
-    """The index of a group's shard, and the number of shards."""
+    """Decode a Raft group number into the shard index and the number of shards. This is the inverse of `group_of`."""
     return group % 256, group // 256 or 1
 
 
@@ -72,7 +78,7 @@ def describe(group: int) -> str:
 
 
 def mismatch(member: str, theirs: int, ours: int) -> str:
-    """Why a node does not work with a member of another group."""
+    """Return the error message for a member that serves the Raft group `theirs` when this node expects `ours`."""
     return (
         f"member {member!r} answers for {describe(theirs)}, but this node needs {describe(ours)}. All members must have "
         "the number of shards with which the cluster was formed, and an endpoint must be the first port of a member"
@@ -80,7 +86,7 @@ def mismatch(member: str, theirs: int, ours: int) -> str:
 
 
 def endpoint_of(endpoint: str, index: int) -> str:
-    """Where a shard of the member at this endpoint listens."""
+    """Return the endpoint of shard `index`, given the base endpoint of its member."""
     if not index:
         return endpoint
     if not endpoint.startswith("tcp://"):
@@ -94,7 +100,7 @@ def directory_of(data_dir: str, index: int, count: int) -> str:
 
 
 def counts_in(names: Iterable[str]) -> set[int]:
-    """The numbers of shards that these names in a member's directory show."""
+    """Return the shard counts that appear in `names`, the entries of a member's data directory."""
     return {
         int(match[1])
         for name in names

@@ -1,7 +1,7 @@
 """
-All that depends on the operating system. The rest of coordlib asks this module, and never tests for a platform.
+All code that depends on the operating system. The rest of coordlib uses this module instead of checking the platform.
 
-Importing it works everywhere. What a system lacks is refused when it is used.
+It can be imported on any system. A feature that the system lacks raises an error only when it is used.
 """
 
 from __future__ import annotations
@@ -78,10 +78,7 @@ T = TypeVar("T")
 
 
 def check_member_is_supported() -> None:
-    """
-    Raises:
-        ConfigError: A member cannot run on this system.
-    """
+    """Raise `ConfigError` if a member cannot run on this operating system."""
     if fcntl is None or not hasattr(os, "fork"):
         raise ConfigError(
             "a member needs Linux or macOS. On this system, use coordlib.local() for development and tests, or "
@@ -100,7 +97,7 @@ def describe_user(uid: int) -> str:
 
 
 def user_name() -> str:
-    """The user of this process, for messages."""
+    """Return the name of the user who runs this process, for use in messages."""
     return (
         os.environ.get("USERNAME", "?")
         if sys.platform == "win32"
@@ -112,19 +109,22 @@ def user_name() -> str:
 
 CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", -1))
 """
-The clock that goes on while the machine is suspended: a lease must run out then as well.
+The id of a monotonic clock that keeps running while the machine is suspended, so that leases still expire.
 
-On Linux that is CLOCK_BOOTTIME, on macOS CLOCK_MONOTONIC. -1 on Windows, where `time.monotonic` goes on.
+This is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS. It is -1 on Windows, where `time.monotonic` keeps running.
 """
 
 
 def monotonic_ms() -> int:
-    """Whole milliseconds of `CLOCK`, rounded down. It never goes back, and its origin means nothing."""
+    """
+    Return the time of the monotonic clock in milliseconds, rounded down. Only differences between values are
+    meaningful.
+    """
     return (time.monotonic_ns() if CLOCK < 0 else time.clock_gettime_ns(CLOCK)) // 1_000_000
 
 
 def nanosecond_clock() -> Callable[[], int]:
-    """A function that reads `CLOCK` in nanoseconds. It takes half the time of a Python function."""
+    """Return a callable that reads the monotonic clock in nanoseconds. It is twice as fast as a Python wrapper function."""
     return time.monotonic_ns if CLOCK < 0 else functools.partial(time.clock_gettime_ns, CLOCK)
 
 
@@ -132,7 +132,10 @@ def nanosecond_clock() -> Callable[[], int]:
 
 
 def sync(descriptor: int) -> None:
-    """Make a file durable, with all its metadata. On macOS, fsync(2) leaves it in the cache of the drive."""
+    """
+    Flush a file and all its metadata to disk. On macOS this uses F_FULLFSYNC, because fsync(2) stops at the drive's
+    cache.
+    """
     if hasattr(fcntl, "F_FULLFSYNC"):
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
     else:
@@ -140,7 +143,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Make the content and the size of a file durable."""
+    """Flush the content and size of a file to disk, but not necessarily its other metadata."""
     if sys.platform == "linux":
         os.fdatasync(descriptor)
     else:
@@ -148,7 +151,7 @@ def sync_data(descriptor: int) -> None:
 
 
 def sync_directory(path: str) -> None:
-    """Make creates, renames and unlinks in a directory durable. Windows has no call for that, and runs no member."""
+    """Make the creation, renaming and deletion of files in a directory durable. This does nothing on Windows."""
     if sys.platform != "win32":
         descriptor = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY))
         try:
@@ -158,19 +161,23 @@ def sync_directory(path: str) -> None:
 
 
 def allocate(descriptor: int, size: int) -> None:
-    """Make a file at least this large, filled with zeros. On Linux, also reserve the space, if the file system can."""
+    """Extend a file with zeros to at least `size` bytes. On Linux, also reserve the space if the file system supports it."""
     if sys.platform == "linux":
         try:
             os.posix_fallocate(descriptor, 0, size)
             return
         except OSError as exc:
             if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                raise  # this file system can reserve space, but has none
+                raise  # reserving space is supported, but the disk is full
     os.ftruncate(descriptor, max(size, os.fstat(descriptor).st_size))
 
 
 def is_only_user(descriptor: int) -> bool:
-    """Whether it is certain that nobody else has this file open. Linux refuses a write lease otherwise."""
+    """
+    Return True if no other open file refers to this file, or False if one does or this cannot be determined.
+
+    The check tries to take a write lease, which Linux refuses while the file is open elsewhere.
+    """
     if sys.platform == "linux":
         with suppress(OSError):
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
@@ -180,7 +187,7 @@ def is_only_user(descriptor: int) -> bool:
 
 
 def file_system_of(directory: str) -> str:
-    """The type of a directory's file system, such as "ext4". "": the system does not tell."""
+    """Return the type of the file system that holds `directory`, such as "ext4", or an empty string if it is unknown."""
     try:
         with open("/proc/mounts", encoding="utf-8", errors="replace") as file:
             kinds = {point: kind for _, point, kind, *_ in map(str.split, file)}
@@ -193,7 +200,7 @@ def file_system_of(directory: str) -> str:
 
 
 def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
-    """Lock a file with flock(2), without waiting. False: somebody else has a lock that conflicts."""
+    """Try to lock a file with flock(2) without blocking. Return False if a conflicting lock is held."""
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -202,18 +209,19 @@ def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
 
 
 def unlock(descriptor: int) -> None:
-    """End a lock, also for forked children that have inherited the descriptor."""
+    """Release the flock(2) lock on a file. This also releases it in forked children that inherited the descriptor."""
     fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
 class SqliteLock:
     """
-    Keeps all other connections from an SQLite file, until `close`. Open `uri` with locking_mode=EXCLUSIVE.
+    An exclusive lock on an SQLite file, which keeps other connections out until `close` is called.
 
-    It takes the place of SQLite's own locks. SQLite notes those in memory, so a forked child could never open the file.
+    Connect to the `uri` attribute with locking_mode=EXCLUSIVE. This lock replaces SQLite's own locks, which SQLite
+    tracks in memory, so that a forked child would never be able to open the file.
 
     Raises:
-        OSError: The file cannot be made, or is locked (BlockingIOError).
+        OSError: The file cannot be created, or is already locked (`BlockingIOError`).
     """
 
     def __init__(self, path: str) -> None:
@@ -221,10 +229,10 @@ class SqliteLock:
         self.uri = "file:" + os.path.abspath(path).translate({ord(c): f"%{ord(c):02x}" for c in "%?#"})
         fork.register(self, is_kept=False)
         if fcntl is None:
-            return  # no forks either
+            return  # Windows, which cannot fork either
         self.uri += "?vfs=unix-none"
         try:
-            if hasattr(fcntl, "F_OFD_SETLK"):  # on Linux, flock(2) would not keep the program sqlite3 out
+            if hasattr(fcntl, "F_OFD_SETLK"):  # on Linux, the sqlite3 shell would ignore flock(2)
                 fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, struct.pack("h62x", fcntl.F_WRLCK))
             else:
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -233,7 +241,7 @@ class SqliteLock:
             raise
 
     def close(self) -> None:
-        """Idempotent."""
+        """Release the lock. Do nothing if it has already been released."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
@@ -243,9 +251,9 @@ class SqliteLock:
 
 # -- descriptors -------------------------------------------------------------------------------------------
 #
-# Connections of strangers must not stop the log. So a member raises its soft limit of open files, but leaves it a little
-# below the hard one. If no descriptor is free, the log raises it to the hard limit for the moment in which it opens a file.
-# Connections come in on another thread, and can take only a few in that moment.
+# Unwanted connections must not use up the file descriptors that the log needs. A member therefore raises its soft limit
+# of open files to just below the hard limit. If no descriptor is free, the log briefly raises it to the hard limit
+# while it opens a file. Connections are accepted on another thread, and can take only a few in that time.
 
 _DESCRIPTORS_WANTED: Final = 65_536
 _DESCRIPTORS_OF_MACOS: Final = (
@@ -253,17 +261,17 @@ _DESCRIPTORS_OF_MACOS: Final = (
 )
 _DESCRIPTORS_RESERVED: Final = 32
 
-_limit_lock: Final = fork.PerProcess(threading.RLock)  # for the time during which the limit is raised
+_limit_lock: Final = fork.PerProcess(threading.RLock)  # held while the limit is raised
 
 
 def open_files_max() -> int:
-    """The hard limit of open files. `sys.maxsize` if there is none."""
+    """Return the hard limit on open files, or `sys.maxsize` if there is no limit."""
     hard = -1 if resource is None else resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     return sys.maxsize if hard < 0 else hard
 
 
 def raise_limit() -> int:
-    """Let this process open many files if the system allows it, and leave a reserve. Return the new limit."""
+    """Raise the soft limit on open files, keeping a reserve below the hard limit. Return the new soft limit."""
     if resource is None:
         return _DESCRIPTORS_WANTED
     with _limit_lock.get():
@@ -278,10 +286,10 @@ def raise_limit() -> int:
 
 def with_reserve(open_one: Callable[[], T]) -> T:
     """
-    Open a descriptor. If no other is free, take one of the reserve.
+    Call `open_one` and return its result. If the process has run out of file descriptors, retry using the reserve.
 
     Raises:
-        OSError: From `open_one`.
+        OSError: `open_one` failed.
     """
     try:
         return open_one()
@@ -300,7 +308,11 @@ def with_reserve(open_one: Callable[[], T]) -> T:
 
 
 def open_descriptors() -> list[int]:
-    """The descriptors of this process. Some may be closed again. Empty if the system does not tell."""
+    """
+    Return the open file descriptors of this process, or an empty list if the system cannot list them.
+
+    Some of them may already be closed by the time this function returns.
+    """
     for folder in ("/proc/self/fd", "/dev/fd"):
         with suppress(OSError):
             return [int(name) for name in os.listdir(folder)]
@@ -310,7 +322,7 @@ def open_descriptors() -> list[int]:
 # -- sockets -----------------------------------------------------------------------------------------------
 
 CAN_SHARE_PORTS: Final = sys.platform == "linux"
-"""Whether the kernel distributes the connections of a TCP port among several listeners (SO_REUSEPORT)."""
+"""True if the kernel can distribute the connections to a TCP port among several listeners (SO_REUSEPORT)."""
 
 _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
 _TCP_INFO_TRAFFIC: Final = struct.Struct(
@@ -321,13 +333,14 @@ _FIONREAD: Final = 0x541B
 
 def short_socket_path(path: str, cleanup: ExitStack) -> str:
     """
-    A path to the same Unix socket that is short enough for the system. It works until `cleanup` is closed.
+    Return an equivalent path to a Unix socket that fits the system's length limit. It is valid until `cleanup` is
+    closed.
 
-    On Linux, a long path goes through a descriptor of its folder. Elsewhere it goes through a symbolic link in /tmp, where
-    no other user can replace it.
+    On Linux, a long path is accessed through a file descriptor for its directory. Other systems use a symbolic link in
+    /tmp, which no other user can replace.
 
     Raises:
-        OSError: The path is long, and its folder does not exist.
+        OSError: The path is too long, and its directory does not exist.
     """
     if len(os.fsencode(path)) <= _SOCKET_PATH_SIZE_MAX:
         return path
@@ -345,14 +358,14 @@ def short_socket_path(path: str, cleanup: ExitStack) -> str:
 
 
 def identify_network() -> str:
-    """Return a text that tells the network of this process from those of other containers, or "" if there are none."""
+    """Return an identifier for this process's network namespace, or an empty string if the system has no namespaces."""
     with suppress(OSError):
         return os.readlink("/proc/self/ns/net")
     return ""
 
 
 def is_own_host(host: str) -> bool:
-    """Return whether one of the addresses of a host belongs to the network of this process. Waits for the name server."""
+    """Return True if `host` resolves to an address that this process can bind to. This may block on a DNS lookup."""
     with suppress(OSError):
         # As bytes, because for a str Python would import a codec in this thread.
         for family, kind, _, _, address in socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM):
@@ -364,10 +377,11 @@ def is_own_host(host: str) -> bool:
 
 def duplicate_socket(descriptor: int) -> socket.socket:
     """
-    A new socket object for the same connection. On Windows, `os.dup` does not take a socket.
+    Duplicate a socket's file descriptor, and return a socket object for the copy. Unlike `os.dup`, this works on
+    Windows.
 
     Raises:
-        OSError: The descriptor is closed, or is no socket.
+        OSError: The descriptor is closed, or is not a socket.
     """
     duplicate = with_reserve(lambda: socket.dup(descriptor))
     try:
@@ -379,10 +393,10 @@ def duplicate_socket(descriptor: int) -> socket.socket:
 
 def identify_socket(descriptor: int) -> int:
     """
-    A number that tells a socket from the others, also from a later one with the same descriptor.
+    Return a number that identifies a socket, even if its file descriptor is later reused for another socket.
 
-    It is the inode. Sockets of Windows, and TCP sockets of macOS, have none. Then it is a hash of the two addresses, which
-    changes when the connection ends.
+    This is normally the inode number. Sockets on Windows and TCP sockets on macOS have no inode, so a hash of the local
+    and remote addresses is used instead, which changes when the connection is closed.
 
     Raises:
         OSError: The descriptor is closed.
@@ -402,10 +416,11 @@ def identify_socket(descriptor: int) -> int:
 
 def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
     """
-    Return the number of bytes that a TCP peer has acknowledged and sent, or None if the system does not count them.
+    Return the numbers of bytes that a TCP peer has acknowledged and has sent, or None if the system does not count
+    them.
 
     Raises:
-        OSError: The connection has ended.
+        OSError: The connection is closed.
     """
     if sys.platform == "linux":
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_TRAFFIC.size)
@@ -417,10 +432,10 @@ def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
 
 def read_byte_count(connection: socket.socket) -> int | None:
     """
-    How many bytes have been read from a TCP connection, through any descriptor. None: the system does not count them.
+    Return the total number of bytes read from a TCP connection through any descriptor, or None if it is not available.
 
     Raises:
-        OSError: The connection has ended.
+        OSError: The connection is closed.
     """
     traffic = read_traffic(connection)
     if traffic is None:
@@ -436,17 +451,20 @@ POLLOUT: Final[int] = getattr(select, "POLLOUT", 4)
 
 
 def open_poll() -> Any:
-    """A `select.poll` object, or a replacement. Its timeouts are in milliseconds."""
+    """Return a `select.poll` object, or an emulation if the system has none. Its timeouts are in milliseconds."""
     return select.poll() if hasattr(select, "poll") else _PollBySelect()
 
 
 def open_selector() -> Any:
-    """A `select.epoll` object, or a replacement. Its timeouts are in seconds."""
+    """Return a `select.epoll` object, or an emulation if the system has none. Its timeouts are in seconds."""
     return select.epoll() if hasattr(select, "epoll") else _EpollByPoll()
 
 
 class _PollBySelect:
-    """The used methods of `select.poll`, over select(2). `poll` returns the events that were registered."""
+    """
+    A minimal emulation of `select.poll` using select(2). `poll` reports each ready descriptor with its registered
+    events.
+    """
 
     def __init__(self) -> None:
         self._events: dict[int, int] = {}
@@ -464,7 +482,7 @@ class _PollBySelect:
 
 
 class _EpollByPoll:
-    """The used methods of `select.epoll`, over `open_poll`."""
+    """A minimal emulation of `select.epoll` using poll(2) or select(2)."""
 
     def __init__(self) -> None:
         self._poll = open_poll()
@@ -475,15 +493,15 @@ class _EpollByPoll:
         return self._poll.poll(timeout_seconds * 1000)
 
     def close(self) -> None:
-        """There is nothing to close."""
+        """Do nothing, because the emulation has no file descriptor to close."""
 
 
 class Waker:
     """
-    Wakes a poll from another thread, with at most one system call for any number of wake-ups.
+    Interrupts a poll from another thread, using at most one system call for any number of pending wake-ups.
 
-    Its descriptor becomes readable after `wake`, until `clear`. It is closed with the last reference, not
-    earlier: a thread in `wake` while the transport closes must not write to a reused descriptor.
+    Its file descriptor is readable from `wake` until `clear`. The descriptor is closed only when the object is garbage
+    collected, so that a thread that calls `wake` while the transport is closing cannot write to a reused descriptor.
     """
 
     def __init__(self) -> None:
@@ -506,16 +524,16 @@ class Waker:
         weakref.finalize(self, closing.close).atexit = False
 
     def wake(self) -> None:
-        """Make the descriptor readable. Any thread may call it."""
+        """Wake the polling thread by making the descriptor readable. This may be called from any thread."""
         # Two threads may both see False. An extra write does no harm.
         if not self._is_pending:
             self._is_pending = True
             self._write()
 
     def clear(self) -> None:
-        """Make the descriptor unreadable. Only the polling thread calls it."""
-        # Reset the flag last. A wake-up before that is not written, which is safe: its caller has queued its
-        # work already, and this poll returns to look for work.
+        """Consume pending wake-ups, so that the descriptor is no longer readable. Only the polling thread may call this."""
+        # Reset the flag last. A wake-up before that point writes nothing, which is safe because its caller has already
+        # queued its work, and the polling thread is about to check the queue.
         try:
             self._read()
         except BlockingIOError:
@@ -531,9 +549,10 @@ _START_TIME_FIELD: Final = 19  # of /proc/PID/stat, counted from the field after
 
 def identify_process(pid: int) -> str:
     """
-    A text that names a running process among those of all hosts and containers. "": it cannot be identified.
+    Return a string that uniquely identifies a running process across hosts and containers.
 
-    It has the process id, the boot of the kernel, and on Linux the pid namespace and the start time of the process.
+    It consists of the process id, the kernel's boot id, and on Linux the pid namespace and the start time of the
+    process. The result is empty if the process cannot be identified.
     """
     with suppress(OSError, ValueError, IndexError):
         if sys.platform == "darwin":
@@ -550,10 +569,10 @@ def identify_process(pid: int) -> str:
 
 def boot_id() -> str:
     """
-    Identifies this boot of the kernel.
+    Return the kernel's boot id, which changes every time the machine restarts.
 
     Raises:
-        OSError: The system does not tell.
+        OSError: The system does not provide one.
     """
     if sys.platform == "darwin":
         return _darwin_boot_id()
@@ -573,10 +592,10 @@ def _darwin_boot_id() -> str:
 
 class ProcessWatcher:
     """
-    Proves that processes of this host have ended. For one thread.
+    Detects with certainty when processes on this host exit. Not thread-safe.
 
-    Invariant: `ended` names only a process that ran under this very identity when `watch` was called, and has exited since.
-    A process id that is used again can only hide an end.
+    Invariant: `ended` reports only processes that were running with exactly the given identity when `watch` was called,
+    and have exited since. A reused process id can hide an exit, but can never cause a false report.
     """
 
     def __init__(self) -> None:
@@ -589,7 +608,11 @@ class ProcessWatcher:
         return bool(self._watched)
 
     def watch(self, identity: str) -> bool:
-        """Watch a process, and return whether it runs here. `identity` is from `identify_process`, perhaps of another host."""
+        """
+        Start watching a process. Return False if it is not running on this host.
+
+        `identity` is a result of `identify_process`, which may have come from another host.
+        """
         number = identity.partition(" ")[0]
         if identity in self._watched:
             return True
@@ -599,7 +622,7 @@ class ProcessWatcher:
         if self._poll is not None:
             with suppress(OSError):  # an old kernel, a sandbox, or no such process
                 descriptor = os.pidfd_open(pid)
-        if identify_process(pid) != identity:  # after the open: so the descriptor is of this process
+        if identify_process(pid) != identity:  # checked after opening, so the pidfd is for this process
             if descriptor is not None:
                 os.close(descriptor)
             return False
@@ -612,13 +635,13 @@ class ProcessWatcher:
         return True
 
     def ended(self) -> list[str]:
-        """The watched processes that have ended since the last call. Does not wait."""
+        """Return the identities of the watched processes that have exited since the last call, without blocking."""
         found = [self._by_pid.pop(pid) for pid in list(self._by_pid) if is_gone(pid)]
         if self._poll is not None:
             for descriptor, events in self._poll.poll(0):
                 self._poll.unregister(descriptor)
                 identity = self._by_descriptor.pop(descriptor)
-                if not events & select.POLLNVAL:  # somebody has closed the descriptor: that proves nothing
+                if not events & select.POLLNVAL:  # a descriptor that other code has closed proves nothing
                     os.close(descriptor)
                     found.append(identity)
         self._watched.difference_update(found)
@@ -630,7 +653,7 @@ class ProcessWatcher:
 
 
 def stop_and_user_signals() -> list[int]:
-    """Return the signals that a wrapper passes on to its command. Raise `ConfigError` on a system that lacks them."""
+    """Return the signals that `coordlib locks run` forwards to its command. Raise `ConfigError` on Windows."""
     if sys.platform == "win32":
         raise ConfigError("running a command under a lock needs the signals of Linux or macOS")
     return [signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2]
@@ -659,12 +682,12 @@ def dying_with_this_process() -> Callable[[], None] | None:
 
 def process_tree(root: int | None, earlier: set[int]) -> set[int]:
     """
-    Return a running process and, on Linux, its descendants.
+    Return the process ids of `root` and, on Linux, of its descendants.
 
     Args:
-        root: The process, or None if it has exited.
-        earlier: A previous result. Its members still count after their parent has exited, unless they have become daemons by
-            leaving our session.
+        root: The id of the process, or None if it has exited.
+        earlier: A previous result. Its processes are still included after their parent has exited, unless they have
+            become daemons by leaving our session.
     """
     if sys.platform != "linux":
         return set() if root is None else {root}
@@ -690,7 +713,7 @@ def _read_proc(path: str) -> bytes:
 
 
 def is_gone(pid: int) -> bool:
-    """Whether no process has this id, not even a zombie. Not for Windows, where signal 0 is Ctrl-C."""
+    """Return True if no process, not even a zombie, has this id. Do not use this on Windows, where signal 0 is Ctrl-C."""
     try:
         os.kill(pid, 0)
     except OSError as error:

@@ -1,8 +1,11 @@
-"""The `coordlib` command: parses the arguments and runs a subcommand. Each subcommand has a module, imported
-when it runs.
+"""
+The `coordlib` command, which parses the arguments and runs a subcommand.
 
-Exit codes: 0: success, or the cluster is healthy. 1: a problem was found, such as a missing leader, a failed
-check or a failed proof. 2: the command could not run; one message on standard error says why. 130: interrupted.
+Each subcommand has its own module, which is imported only when it runs.
+
+The exit code is 0 on success or if the cluster is healthy, and 1 if a problem was found, such as a missing leader, a
+failed check or a failed proof. It is 2 if the command could not run, with the reason on standard error, and 130 if it
+was interrupted.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ EXIT_ERROR: Final = 2
 EXIT_INTERRUPTED: Final = 130
 
 _ENVIRONMENT: Final = (
-    "Settings that are neither options nor in --config come from the environment: COORDLIB_CLUSTER, COORDLIB_MEMBERS, "
-    "COORDLIB_SECRET or COORDLIB_SECRET_FILE, COORDLIB_DATA_DIR, and so on. The secret cannot be an argument, because "
-    "other users of the machine can read the arguments."
+    "Settings that are not given as options or in --config are read from the environment: "
+    "COORDLIB_CLUSTER, COORDLIB_MEMBERS, COORDLIB_SECRET or COORDLIB_SECRET_FILE, COORDLIB_DATA_DIR, and "
+    "so on. The secret cannot be an argument, because other users of the machine can read the command line."
 )
 
 
@@ -39,7 +42,7 @@ _GROUPS: Final = {
     "members": ("members", "transfer", "move"),
     "backup and recovery": ("backup", "restore", "repair"),
 }
-"""The commands, as `--help` lists them."""
+"""The commands, grouped as they appear in `--help`."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -60,7 +63,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         show_error(f"coordlib {arguments.command}: interrupted")
         return EXIT_INTERRUPTED
     except BrokenPipeError:
-        # The reader of our output (`| head`) has ended. Python must not write to it at exit either.
+        # The reader of our output (such as `head`) has exited. Stop Python from flushing to the pipe at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_ERROR
 
@@ -106,22 +109,28 @@ def _parser() -> argparse.ArgumentParser:
     serve.add_argument(
         "--http",
         metavar="[HOST]:PORT",
-        help="serve /livez and /readyz here; with COORDLIB_HTTP_TOKEN also /metrics and the status page",
+        help="serve /livez and /readyz at this address, plus /metrics and the status page if "
+        "COORDLIB_HTTP_TOKEN is set",
     )
     serve.add_argument(
         "--http-writable", action="store_true", help="let users of the status page break locks"
     )
-    serve.add_argument("--verbose", action="store_true", help="log information, not only warnings")
+    serve.add_argument("--verbose", action="store_true", help="also log informational messages")
 
     status = command(
         "status",
-        "show the members, with or without a leader",
-        epilog="The exit code is 0 if there is a leader, and each member answers that --endpoints or the settings name. "
+        "show the status of the members, even if there is no leader",
+        epilog=(
+            "The exit code is 0 if there is a leader and every member named by --endpoints or the settings "
+            "responds. "
+        )
         + _ENVIRONMENT,
     )
     _attach_arguments(status)
     form = status.add_mutually_exclusive_group()
-    form.add_argument("--watch", action="store_true", help="show members, locks and more, live, until Ctrl-C")
+    form.add_argument(
+        "--watch", action="store_true", help="show a live view of members, locks and more until Ctrl-C"
+    )
     form.add_argument(
         "--json", action="store_true", help="print the members' complete status as a JSON object"
     )
@@ -131,13 +140,13 @@ def _parser() -> argparse.ArgumentParser:
     )
     _members_arguments(command("members", "list, add, remove, replace or promote members"))
 
-    ids = command("ids", "read or mint ids, or skip ids after a restore from a backup")
+    ids = command("ids", "inspect or generate ids, or skip ids after restoring a backup")
     _ids_arguments(ids)
 
     _map_arguments(command("map", "list, read and change replicated maps"))
     _stream_arguments(command("stream", "list, read and follow event streams, or append an event"))
 
-    tx = command("tx", "list transactions, show unfinished ones, and record decisions of people")
+    tx = command("tx", "list transactions, show unfinished ones, and record manual decisions")
     _tx_arguments(tx)
 
     _keys_arguments(command("keys", "create or change the secret of a cluster, and derive client keys"))
@@ -152,7 +161,7 @@ def _parser() -> argparse.ArgumentParser:
     doctor.add_argument(
         "--events",
         action="store_true",
-        help="let all members read all their events now, and repair damaged files; waits for that",
+        help="make all members verify their stored events and repair damaged files, and wait until they finish",
     )
 
     # argparse cannot group commands.
@@ -164,7 +173,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:
-    """Return a function that adds an action to a command. By default, an action can attach to a cluster."""
+    """Return a function that adds a subcommand to `parser`, by default with the options for connecting to a cluster."""
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
 
     def action(name: str, text: str, *, attaches: bool = True) -> argparse.ArgumentParser:
@@ -183,9 +192,9 @@ def _locks_arguments(parser: argparse.ArgumentParser) -> None:
     listing = action("list", "list the locks with their holders and waiters; this is the default")
     listing.set_defaults(lock=None)
     show = action("show", "show all holders and waiters of a lock")
-    break_ = action("break", "take a lock from its holders, and wait until they confirm")
+    break_ = action("break", "revoke a lock from its holders, and wait until they confirm")
     break_.add_argument(
-        "--force", action="store_true", help="break it immediately, although a holder may still rely on it"
+        "--force", action="store_true", help="break the lock immediately, even if a holder still relies on it"
     )
     for sub in (listing, show, break_):
         sub.add_argument("--json", action="store_true", help="print JSON")
@@ -196,9 +205,9 @@ def _locks_arguments(parser: argparse.ArgumentParser) -> None:
     run.set_defaults(module="coordlib.cli.run")
     run.usage = "coordlib locks run [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
     run.epilog = (
-        "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the command, or 0 if it "
-        "was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any other error of coordlib, and 126 or 127 "
-        f"if the command could not be started. {_ENVIRONMENT}"
+        "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the "
+        "command, or 0 if it was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any "
+        f"other coordlib error, and 126 or 127 if the command could not be started. {_ENVIRONMENT}"
     )
     for sub in (show, break_, run):
         sub.add_argument("lock", metavar="NAME", help="the name of the lock")
@@ -226,20 +235,22 @@ def _locks_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _members_arguments(parser: argparse.ArgumentParser) -> None:
     action = _actions(parser)
-    listing = action("list", "list the members and the changes that are under way")
-    add = action("add", "add members; they vote when they have caught up")
+    listing = action("list", "list the members and any changes in progress")
+    add = action("add", "add members, which become voters once they have caught up")
     add.add_argument("added", nargs="+", metavar="NAME=ENDPOINT")
-    add.add_argument("--learner", action="store_true", help="give them no vote before `promote`")
-    add.add_argument("--remove", nargs="+", default=(), metavar="NAME", help="remove these in the same step")
-    remove = action("remove", "remove members, running or not")
+    add.add_argument("--learner", action="store_true", help="keep them as non-voters until `promote`")
+    add.add_argument(
+        "--remove", nargs="+", default=(), metavar="NAME", help="remove these members in the same step"
+    )
+    remove = action("remove", "remove members, whether or not they are running")
     remove.add_argument("names", nargs="+", metavar="NAME")
-    replace = action("replace", "give up a member's disk; then start the member on an empty directory")
-    replace.add_argument("member", metavar="NAME[=ENDPOINT]", help="with an endpoint if that changes")
-    promote = action("promote", "let a learner vote, or take back a removal that still waits")
+    replace = action("replace", "abandon a member's disk, so that it can rejoin with an empty directory")
+    replace.add_argument("member", metavar="NAME[=ENDPOINT]", help="include the endpoint if it changes")
+    promote = action("promote", "make a learner a voter, or cancel a pending removal")
     promote.add_argument("member", metavar="NAME")
     changes = (add, remove, replace, promote, action("wait", "wait until all changes are complete"))
     for sub in changes:
-        text = "how long to wait; then the exit code is 1, and the change goes on; default: 60"
+        text = "how long to wait before exiting with code 1, which does not cancel the change; default: 60"
         sub.add_argument("--wait", metavar="SECONDS", type=float, default=60.0, help=text)
     for sub in (listing, *changes):
         sub.add_argument("--json", action="store_true", help="print the members as a JSON list")
@@ -251,29 +262,31 @@ def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None
         sub.set_defaults(module="coordlib.cli.operating")
         return sub
 
-    transfer = add("transfer", "let another member lead")
-    transfer.add_argument("member", nargs="?", metavar="MEMBER", help="default: the best other member")
+    transfer = add("transfer", "transfer leadership to another member")
+    transfer.add_argument("member", nargs="?", metavar="MEMBER", help="default: the most suitable member")
     _attach_arguments(transfer)
-    backup = add("backup", "write all data of a running cluster to a file")
+    backup = add("backup", "back up all data of a running cluster to a file")
     backup.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard output")
     _attach_arguments(backup)
 
-    not_before = "time of the newest id of the original, if it may be later than the clock here"
-    restore = add("restore", "make the first member of a new cluster from a backup")
+    not_before = "time of the original cluster's newest id, if that may be ahead of this machine's clock"
+    restore = add("restore", "create the first member of a new cluster from a backup")
     restore.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard input")
     _restore_arguments(restore, not_before)
-    repair = add("repair", "after the loss of a majority, make a new cluster from a stopped survivor")
+    repair = add("repair", "after losing a majority, create a new cluster from a stopped survivor")
     repair.add_argument(
-        "--majority-is-lost", action="store_true", help="do it; without this, only show the consequences"
+        "--majority-is-lost",
+        action="store_true",
+        help="perform the repair instead of only showing its consequences",
     )
     repair.add_argument("--not-before", metavar="TIME", help=not_before)
-    move = add("move", "take a stopped cluster from the directories of its members to etcd, or back")
+    move = add("move", "move a stopped cluster from its members' directories to etcd, or back")
     way = move.add_mutually_exclusive_group(required=True)
     way.add_argument(
-        "--to", metavar="etcd://...", help="run this at each member; it closes the directory for good"
+        "--to", metavar="etcd://...", help="run this on each member; it retires the directory permanently"
     )
     way.add_argument(
-        "--from", dest="source", metavar="etcd://...", help="run this at one member, with an empty directory"
+        "--from", dest="source", metavar="etcd://...", help="run this on one member, with an empty directory"
     )
     move.add_argument("--not-before", metavar="TIME", help=not_before)
     for sub in (restore, repair, move):
@@ -283,55 +296,55 @@ def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None
             metavar="SECONDS",
             type=float,
             default=3.0,
-            help="wait so long for other members; default: 3",
+            help="how long to wait for other members; default: 3",
         )
 
 
 def _ids_arguments(parser: argparse.ArgumentParser) -> None:
     action = _actions(parser)
     inspect = action(
-        "inspect", "show the time, worker and sequence of an id; with --name, also the node that minted it"
+        "inspect", "show the time, worker and sequence of an id; with --name, also the node that generated it"
     )
     inspect.add_argument("id", metavar="ID")
-    mint = action("mint", "print new ids, from the cluster or (with --worker) without one")
+    mint = action("mint", "generate and print ids, using the cluster unless --worker is given")
     mint.add_argument("-n", dest="count", metavar="N", type=int, default=1, help="number of ids; default: 1")
     mint.add_argument(
         "--worker",
         metavar="N",
         type=int,
-        help="mint without a cluster, with a worker number that no other process uses",
+        help="generate ids without a cluster, using a worker number that no other process uses",
     )
     for sub in (inspect, mint):
-        sub.add_argument("--name", help="name of a generator of the cluster")
+        sub.add_argument("--name", help="name of an id generator in the cluster")
         sub.add_argument(
-            "--layout", choices=LAYOUTS, help="default: the generator's layout, or the default one"
+            "--layout", choices=LAYOUTS, help="default: the generator's layout, or else the default layout"
         )
         sub.add_argument(
             "--form",
             choices=("decimal", "base32", "base62", "hex"),
             default="decimal",
-            help="form of the ids; default: decimal",
+            help="format of the ids; default: decimal",
         )
     skip = action(
-        "skip", "after a restore from a backup, skip all ids that the original cluster may have minted"
+        "skip", "after restoring a backup, skip all ids that the original cluster may have generated"
     )
     _restore_arguments(
         skip,
-        "latest time of an id of the original, if it may be later than the clocks here: in ms since 1970, or in the form of "
-        "`coordlib ids inspect`",
+        "time of the original cluster's newest id, if that may be ahead of this cluster's clocks; in ms "
+        "since 1970, or as printed by `coordlib ids inspect`",
     )
 
 
 def _keys_arguments(parser: argparse.ArgumentParser) -> None:
     action = _actions(parser)
-    action("new", "print a new secret, for all members of a cluster", attaches=False)
+    action("new", "print a new secret for all members of a cluster to share", attaches=False)
     client = action(
-        "client", "print a key that works in place of the secret, but has less power", attaches=False
+        "client", "print a client key, which replaces the secret but has fewer rights", attaches=False
     )
     client.epilog = _ENVIRONMENT
     client.add_argument("key_name", metavar="NAME", help="identifies the key in errors and logs")
     client.add_argument(
-        "--read-only", action="store_true", help="the key can read and watch, but change nothing"
+        "--read-only", action="store_true", help="allow the key to read and watch, but not to make changes"
     )
     client.add_argument(
         "--expires",
@@ -339,15 +352,15 @@ def _keys_arguments(parser: argparse.ArgumentParser) -> None:
         help="a duration like 90d, 12h or 30m, or a time like 2030-01-31T12:00Z; default: never",
     )
     _setting_arguments(client, "cluster", "secret_file")
-    action("status", "show the secrets of each member by their ids; exit code 1 if a process lacks yours")
+    action("status", "show the ids of each member's secrets; exit code 1 if a process does not have yours")
     rotate = action(
-        "rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and say what to do next"
+        "rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and print the next steps"
     )
     rotate.add_argument(
-        "--finish", action="store_true", help="remove the old secret, if no process needs it any more"
+        "--finish", action="store_true", help="remove the old secret, if no process still needs it"
     )
     rotate.add_argument(
-        "--ignore-clients", action="store_true", help="finish although clients use the old secret"
+        "--ignore-clients", action="store_true", help="finish even if clients still use the old secret"
     )
 
 
@@ -365,7 +378,7 @@ def _map_arguments(parser: argparse.ArgumentParser) -> None:
         sub.add_argument("key", metavar="KEY")
         sub.add_argument("--key-type", choices=("str", "int", "hex"), default="str", help="default: str")
     put.add_argument("value", metavar="VALUE", help="JSON, or - to read it from standard input")
-    put.add_argument("--text", action="store_true", help="the value is a plain text, not JSON")
+    put.add_argument("--text", action="store_true", help="treat the value as plain text, not JSON")
     put.add_argument("--ttl", metavar="SECONDS", type=float, help="delete the key after this time")
 
 
@@ -377,64 +390,73 @@ def _stream_arguments(parser: argparse.ArgumentParser) -> None:
     append = action("append", "append one event, and print the new version of the stream")
     for sub in (read, append):
         sub.add_argument("stream", metavar="STREAM")
-    read.add_argument("--after", metavar="VERSION", type=int, default=0, help="only later events")
-    read.add_argument("--backward", action="store_true", help="the newest event first")
+    read.add_argument(
+        "--after", metavar="VERSION", type=int, default=0, help="show only events after this version"
+    )
+    read.add_argument("--backward", action="store_true", help="show the newest event first")
     for sub in (listing, read):
         _list_arguments(sub)
     append.add_argument("type", metavar="TYPE")
     append.add_argument("data", metavar="DATA", help="a JSON object, or - to read it from standard input")
-    append.add_argument("--expected", metavar="VERSION", type=int, help="append only at this version")
+    append.add_argument(
+        "--expected", metavar="VERSION", type=int, help="append only if the stream is at this version"
+    )
     follow = action("follow", "print the new events of all streams as JSON lines, until Ctrl-C")
     follow.add_argument(
-        "--after", metavar="POSITION", type=int, help="begin in the past; 0: with the oldest event"
+        "--after",
+        metavar="POSITION",
+        type=int,
+        help="start after this position; 0 starts at the oldest event",
     )
-    follow.add_argument("--category", help="'order' stands for streams like order-17")
+    follow.add_argument("--category", help="follow only this category; 'order' matches streams like order-17")
 
 
 def _list_arguments(parser: argparse.ArgumentParser) -> None:
     def count(text: str) -> int:
         if not 1 <= int(text) < 1 << 62:
-            raise argparse.ArgumentTypeError("give a number from 1")
+            raise argparse.ArgumentTypeError("must be a positive number")
         return int(text)
 
     parser.add_argument(
-        "-n", dest="count", metavar="N", type=count, default=100, help="most rows; default: 100"
+        "-n", dest="count", metavar="N", type=count, default=100, help="maximum number of rows; default: 100"
     )
     parser.add_argument("--json", action="store_true", help="print a JSON list")
 
 
 def _tx_arguments(parser: argparse.ArgumentParser) -> None:
     action = _actions(parser)
-    listing = action("list", "list the newest decided transactions")
-    listing.add_argument("-n", dest="count", metavar="N", type=int, default=50, help="most rows; default: 50")
+    listing = action("list", "list the most recently decided transactions")
+    listing.add_argument(
+        "-n", dest="count", metavar="N", type=int, default=50, help="maximum number of rows; default: 50"
+    )
     listing.add_argument("--pending", action="store_true", help="only transactions with unfinished branches")
-    show = action("show", "show one transaction, and the statements that end its branches")
+    show = action("show", "show one transaction, and the statements that would finish its branches")
     doubt = action(
-        "in-doubt", "list unfinished branches and branches ended by hand; exit code 1 if people should act"
+        "in-doubt", "list unfinished and manually finished branches; exit code 1 if any need attention"
     )
     for sub in (listing, show, doubt):
         sub.add_argument("--json", action="store_true", help="print JSON")
     resolve = action(
-        "resolve", "abort an undecided transaction, or record that people ended a branch by hand"
+        "resolve", "abort an undecided transaction, or record that a branch was finished manually"
     )
     decision = resolve.add_mutually_exclusive_group(required=True)
     decision.add_argument("--commit", dest="is_commit", action="store_true")
     decision.add_argument("--abort", dest="is_commit", action="store_false")
     resolve.add_argument(
-        "--force", action="store_true", help="do it; without --force, only show the consequences"
+        "--force", action="store_true", help="make the change instead of only showing its consequences"
     )
-    forget = action("forget", "remove the record of branches ended by hand, after the repair")
+    forget = action("forget", "remove the record of manually finished branches, once the data is repaired")
     skip = action(
         "skip",
-        "after a restore from a backup, make the outcome of unknown transactions unknown, not aborted",
+        "after restoring a backup, report transactions that it lacks as unknown rather than aborted",
     )
     _restore_arguments(
         skip,
-        "time until which the original ran, by its own clocks, if it may be later than the clocks here: in ms since 1970, or "
-        "like 2026-01-31T23:59:59Z",
+        "time at which the original cluster stopped, by its own clocks, if that may be ahead of this "
+        "cluster's clocks; in ms since 1970, or like 2026-01-31T23:59:59Z",
     )
     for sub in (resolve, forget):
-        sub.add_argument("--branch", metavar="HEX", help="default: all branches concerned")
+        sub.add_argument("--branch", metavar="HEX", help="default: all affected branches")
     for sub in (show, resolve, forget):
         sub.add_argument(
             "transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts"
@@ -445,14 +467,16 @@ def _restore_arguments(parser: argparse.ArgumentParser, not_before: str) -> None
     parser.add_argument(
         "--original-is-stopped",
         action="store_true",
-        help="confirm that no member and no application of the original cluster runs",
+        help="confirm that all members and applications of the original cluster have stopped",
     )
     parser.add_argument("--not-before", metavar="TIME", help=not_before)
 
 
 def _setting_arguments(parser: argparse.ArgumentParser, *names: str) -> None:
-    """Add --config, and an option for each of these settings. `cli.settings` converts their texts."""
-    parser.add_argument("--config", metavar="FILE", help="a TOML file of settings, for example a member's")
+    """Add `--config` and an option for each setting in `names` to `parser`. `cli.settings` converts the values."""
+    parser.add_argument(
+        "--config", metavar="FILE", help="read settings from this TOML file, such as a member's"
+    )
     for name in names:
         kind, _, text, default = SETTINGS[name]
         if kind is FLAG:

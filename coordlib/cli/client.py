@@ -1,4 +1,4 @@
-"""A client for the commands that read or change replicated state directly, and the printing of tables."""
+"""The client used by commands that read or change replicated state, and a helper for formatting tables."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["PAGE", "Client", "format_table"]
 
 PAGE: Final = 500
-"""Rows that one query of a list asks for."""
+"""The number of rows that each query of a paginated listing requests."""
 
 
 class Client:
-    """Attaches to the cluster that the command's arguments name, while in a `with` block."""
+    """A context manager that connects to the cluster specified by a command's arguments."""
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         if (member := local_member_arguments(arguments)) is not None:
@@ -44,7 +44,7 @@ class Client:
 
     @property
     def shards(self) -> range:
-        """Their indexes. A request without a destination goes to shard 0."""
+        """The indexes of all shards. A request without a destination goes to shard 0."""
         return range(len(self._node.shards))
 
     def query(self, body: bytes, to: Destination = None) -> Any:
@@ -68,10 +68,10 @@ class Client:
         to: Destination = None,
     ) -> Iterator[Any]:
         """
-        Yield all rows of a paged list.
+        Yield all rows of a paginated listing, fetching pages as needed.
 
         Args:
-            listing: Encodes the query for the page that begins after a key.
+            listing: Encodes the query for the page that begins after a given key.
             key: Returns the key of a row.
         """
         while True:
@@ -82,13 +82,13 @@ class Client:
             after = key(page[-1])
 
     def named(self, listing: Any) -> Iterator[Any]:
-        """Yield the rows of a list of names, from all shards and in the order of the names."""
+        """Yield the rows of a listing from all shards, merged in order of name."""
         lists = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
         yield from heapq.merge(*lists, key=lambda row: row[0])
 
 
 def format_table(rows: Sequence[Sequence[object]]) -> list[str]:
-    """Return a line for each row, with aligned columns. The first row is the header."""
+    """Format `rows` as lines of text with aligned columns. The first row is the header."""
     cells = [[printable(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]

@@ -1,4 +1,4 @@
-"""`coordlib doctor`: check whether this machine and these settings are fit for a member, and ask its cluster."""
+"""`coordlib doctor`: check that this machine and its settings are suitable for a member, and that the cluster is healthy."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::", "*")
 OPEN_FILES_MIN: Final = 4096
 UNFIT_FILE_SYSTEMS: Final = {
     **dict.fromkeys(("tmpfs", "ramfs"), "a restart of the machine erases it. Use a disk"),
-    "overlay": "it ends with its container. Mount a volume",
+    "overlay": "it is deleted with its container. Mount a volume",
     **dict.fromkeys(
         ("nfs", "nfs4", "cifs", "smb3"), "its locks and its fsync depend on the network. Use a local disk"
     ),
@@ -56,11 +56,11 @@ UNFIT_FILE_SYSTEMS: Final = {
 OK, WARN, FAIL = "ok", "warn", "FAIL"
 
 Finding = tuple[str, str]
-"""A level and a text for people. FAIL means that something needs attention now, and WARN is advice."""
+"""The level and message of a check's result. FAIL means that something needs attention now, and WARN is advice."""
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 1 if a check failed, else 0."""
+    """Run all checks and print the findings. Return exit code 1 if any check failed, and 0 otherwise."""
     findings: list[Finding] = [_curve(), *_open_files()]
     try:
         if _is_client(arguments):
@@ -75,7 +75,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _is_client(arguments: argparse.Namespace) -> bool:
-    """Whether the environment names a cluster, and nothing names a member of this host."""
+    """Return True if the environment specifies a cluster, but no setting configures a member on this host."""
     options = ("config", "cluster", "node", "members", "data_dir", "secret_file")
     return (
         not any(getattr(arguments, name, None) for name in options)
@@ -97,7 +97,7 @@ def _client(checks_events: bool) -> list[Finding]:
 
 
 def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
-    cluster = Cluster(**values)  # checks all settings and starts nothing
+    cluster = Cluster(**values)  # validates all settings without starting anything
     if values.get("log"):
         return _member_with_etcd(cluster, values)
     with closing(_observer(cluster, values)) as observer:
@@ -113,7 +113,7 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
             )
         )
     for index, survey in enumerate(surveys):
-        if node not in survey.statuses:  # a running member has taken its port
+        if node not in survey.statuses:  # a running member is already using its port
             findings += _listening(endpoint_of(values.get("bind") or values["members"][node], index))
         findings += _peers(values, survey, index)
     return [*findings, *_disk(values, surveys), *_cluster(surveys, node), *events]
@@ -128,7 +128,7 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
         try:
             client.refresh()
             endpoints, has_cluster, begin = stored.endpoints(), stored.exists(), time.perf_counter()
-            # It changes nothing, but needs the permission, a quorum and room.
+            # This changes nothing, but it needs write permission, a quorum and free space.
             client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
         except CoordError as error:
             return [*findings, (FAIL, f"log: {error.message}")]
@@ -197,7 +197,7 @@ def _observer(cluster: Cluster, values: dict[str, Any]) -> MonitoringClient:
 
 
 def _events(observer: MonitoringClient) -> list[Finding]:
-    """Let the members check their events, one shard after the other."""
+    """Make the members verify their stored events, one shard at a time, and return the findings."""
     names = dict.fromkeys(name for survey in observer.surveys() for name in survey.endpoints)
     if not names:
         return [(FAIL, "events: not checked, because no member answers")]
@@ -217,7 +217,7 @@ def _events(observer: MonitoringClient) -> list[Finding]:
 def _cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
     survey = max(surveys, key=lambda survey: len(survey.statuses))
     if not survey.statuses:
-        # `_peers` has named the endpoints at which nobody listens.
+        # `_peers` has already reported the endpoints that nothing is listening on.
         refusals = [text for text in survey.problems() if not text.startswith("nothing answers")]
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
     problems, texts = problems_of(surveys), by_shard([each.incidents() for each in surveys])
@@ -250,7 +250,7 @@ def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
 
 
 def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
-    """Report a member that listens only on loopback, although its name or the other members suggest several hosts."""
+    """Warn if the member listens only on a loopback address, although the configuration suggests several hosts."""
     node, members = values["node"], values["members"]
     endpoint = values.get("bind") or members[node]
     address = _loopback_address(endpoint)
@@ -267,7 +267,7 @@ def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
 
 
 def _loopback_address(endpoint: str) -> str:
-    """Return the first address of an endpoint's host if all its addresses are on loopback, and otherwise ""."""
+    """Resolve the host of `endpoint`. Return its first address if all are loopback addresses, or else an empty string."""
     try:
         addresses = [str(found[4][0]) for found in socket.getaddrinfo(host_of(endpoint), None)]
     except (OSError, UnicodeError):
@@ -308,7 +308,7 @@ def _peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Finding]:
     for name in sorted(values["members"]):
         endpoint = endpoint_of(values["members"][name], shard)
         address = _address(endpoint)
-        # A member would count this connection as bad input. So only silent ones get it.
+        # A member would count this connection as bad input, so only probe members that did not respond.
         if name == values["node"] or name in survey.statuses or address is None:
             continue
         try:
@@ -379,7 +379,11 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
 
 
 def _foreign_file_problem(directory: str) -> str:
-    """Name a private file that the service cannot open. Under root, the directory's owner counts as the service's user."""
+    """
+    Describe the first file in `directory` that the service cannot open because another user owns it.
+
+    Return an empty string if there is none. When run as root, assume that the service runs as the directory's owner.
+    """
     user = os.stat(directory).st_uid if ownership.is_root() else os.geteuid()
     for folder, _, names in os.walk(directory) if user != ownership.ROOT else ():
         for name in names:

@@ -15,13 +15,15 @@ from coordlib.errors import ConfigError, StartError
 
 __all__ = ["serving"]
 
-STOP_SECONDS: Final = 1  # for requests that are under way
+STOP_SECONDS: Final = 1  # grace period for requests in progress
 
 
 @contextmanager
 def serving(application: ASGIApp, address: str) -> Iterator[str]:
     """
-    Serve an application on a thread, and give its URL to the block. Without a host, `address` means all of this machine.
+    Serve `application` on a background thread for the duration of the `with` block, and yield its URL.
+
+    If `address` has no host, listen on all interfaces.
 
     Raises:
         ConfigError, StartError: The address is malformed, or cannot be used.

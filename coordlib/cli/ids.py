@@ -1,6 +1,7 @@
-"""`coordlib ids`: read ids, mint new ones, and skip those of the original cluster after a restore from a backup.
+"""
+`coordlib ids`: inspect ids, generate new ones, and skip the original cluster's ids after restoring a backup.
 
-Reading without --name and minting with --worker need no cluster.
+No cluster is needed to inspect an id without `--name`, or to generate ids with `--worker`.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ __all__ = ["FORMS", "run", "time_ms"]
 
 BLOCK: Final = 1000
 ROUNDING_MS: Final = 60_000
-"""Windows begin and end at whole units of their layout, which are at most 10 seconds long."""
+"""A margin for rounding, because windows are aligned to their layout's time unit, which is at most 10 seconds."""
 _UNIX: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -51,7 +52,7 @@ FORMS: Final[dict[str, tuple[Callable[[str], int], Callable[[int], str]]]] = {
     "base62": (from_base62, to_base62),
     "hex": (from_hex, to_hex),
 }
-"""Functions that read and write an id, by the name of the form."""
+"""The functions that parse and format an id, for each value of `--form`."""
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -133,10 +134,10 @@ def _skip(arguments: argparse.Namespace) -> int:
 
 def time_ms(text: str) -> int:
     """
-    Return milliseconds since 1970, from such a number or from a time in the form of `coordlib ids inspect`.
+    Parse a time given as milliseconds since 1970 or in ISO 8601 format, and return it as milliseconds since 1970.
 
     Raises:
-        UsageError: It is neither.
+        UsageError: The text is in neither format.
     """
     if text.isascii() and text.isdigit():
         return int(text)
@@ -152,7 +153,7 @@ def time_ms(text: str) -> int:
 
 
 def _latest_time(client: Client) -> tuple[int, int]:
-    """Return the latest time of all generators, in ms since 1970, and how far leases may be ahead of it."""
+    """Return the latest current time of any id generator, in ms since 1970, and how many ms leases may be ahead of it."""
     latest_ms, after = 0, None
     while True:
         page, is_more, ahead_ms = client.query(IdWindows.listing.encode(after, PAGE))
@@ -165,7 +166,7 @@ def _latest_time(client: Client) -> tuple[int, int]:
 
 
 def _replicated_layout(client: Client, name: str) -> Layout | None:
-    """Return the layout that the cluster has for a generator, or None. If it equals a preset, return that."""
+    """Return the layout of the cluster's generator `name`, as a preset if one matches, or None if it does not exist."""
     fields = client.query(IdWindows.info.encode(name.encode()))[0]
     if fields is None:
         return None

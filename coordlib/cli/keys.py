@@ -1,15 +1,15 @@
 """
-`coordlib keys`: make a secret, derive client keys from it, and change it without downtime. See docs/operate/maintenance.md.
+`coordlib keys`: create a secret, derive client keys from it, and rotate it without downtime.
 
-::
+See docs/operate/maintenance.md. A rotation has two steps::
 
     [old] ──rotate──▶ [new, old] ──rotate --finish──▶ [new]
 
-A rotation changes a file. The operator hands it to all processes, and restarts them one host at a time. The new secret
-never travels through the cluster, because whoever has stolen the old one could get it there.
+Each step changes a file, which the operator distributes to all processes before restarting them one host at a time. The
+new secret is never sent through the cluster, where an attacker who has the old one could intercept it.
 
-Invariant: any two processes share a secret. It holds while they are at most one step apart. So a step is refused until every
-member reports exactly the secrets of the file, and no connected client uses an older one than the first.
+Invariant: any two processes share a secret. This holds as long as they are at most one step apart, so a step is refused
+until every member reports exactly the secrets in the file, and every connected client uses the newest one.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ _UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 1 if a process does not have the secrets of this command yet."""
+    """
+    Run `coordlib keys` and return its exit code, which is 1 if a member or client does not have the current secrets
+    yet.
+    """
     if arguments.action == "new":
         show(generate_secret(os.urandom))
         return 0
@@ -53,7 +56,9 @@ def run(arguments: argparse.Namespace) -> int:
     if is_rotating:
         arguments.secret_file = arguments.secret_file or os.environ.get("COORDLIB_SECRET_FILE")
         if not arguments.secret_file:
-            raise ConfigError("this command changes a file with the present secret: give --secret-file FILE")
+            raise ConfigError(
+                "this command changes the file that holds the current secret: give --secret-file FILE"
+            )
     settings = client_settings(arguments, f"keys-{os.getpid()}")
     keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=not is_rotating)
     ids = [id.hex() for id in keys.epoch_ids]
@@ -86,7 +91,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _client_key(arguments: argparse.Namespace) -> str:
-    """Derive a key from the newest secret. This needs no running cluster."""
+    """Derive a client key from the newest secret. The cluster does not have to be running."""
     claims = Claims(
         check_name(arguments.key_name, "the name of a key"),
         KeyRole.READ_ONLY if arguments.read_only else KeyRole.CLIENT,
@@ -121,7 +126,7 @@ def _reported(survey: Survey, name: str, what: str) -> list[str]:
 
 
 def _member_obstacles(survey: Survey, ids: list[str]) -> list[str]:
-    # Without a leader, the list of members may be old.
+    # Without a leader, the list of members may be out of date.
     texts = [] if survey.leader else ["the cluster has no leader: see `coordlib status`"]
     for name in survey.endpoints:
         theirs = _reported(survey, name, "ids")
@@ -130,7 +135,7 @@ def _member_obstacles(survey: Survey, ids: list[str]) -> list[str]:
         elif not theirs:
             texts.append(f"member {name!r} does not report its secrets: see `coordlib status`")
         elif theirs[0] not in ids:
-            texts.append(f"member {name!r} has a newer secret than you: go on with its file")
+            texts.append(f"member {name!r} has a newer secret than you: continue with its secret file")
         elif theirs != ids:
             texts.append(
                 f"member {name!r} has other secrets than you: give all hosts the newest file, and restart them"
@@ -173,7 +178,7 @@ def _rotate(path: str, secrets: Sequence[str], *, is_finishing: bool) -> None:
 
 
 def _replace(path: Path, secrets: Sequence[str]) -> None:
-    """Replace the file atomically and durably. It keeps its comments, its owner and its mode."""
+    """Write `secrets` to the secret file atomically and durably, preserving its comments, owner and mode."""
     before = path.stat()
     comments = [line for line in path.read_text(encoding="utf-8").splitlines() if line.startswith("#")]
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".coordlib-") as private:

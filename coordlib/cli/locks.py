@@ -1,4 +1,4 @@
-"""`coordlib locks`: list the locks and their holders, show one, or break one. Asks the leader, as any client does."""
+"""`coordlib locks`: list, show or break locks. Like any other client, it sends its requests to the leader."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _not_held(client: Client, name: str) -> str:
-    """Say that a lock is free, and point out an election or a lease that may have been meant instead."""
+    """Return the message for a lock that is not held, with a hint if an election or a lease has the same name."""
     text, election = f"lock {name!r} is not held", f"coordlib.election.{name}"
     if any(row["lock"] == election for row in _list(client)):
         text += f". To depose the leader of the election {name!r}, break {election!r}"
@@ -48,7 +48,7 @@ def _not_held(client: Client, name: str) -> str:
 
 
 def _lock(client: Client, name: str) -> Lock:
-    """The lock of an election or a projection is on the shard of that one's name."""
+    """Return the lock `name`. The internal lock of an election or projection is on the same shard as that object."""
     shard = shard_for(client.cluster._node, re.sub(r"^coordlib\.(election|projection)\.", "", name))
     return Lock(lock_spec(shard, name))
 

@@ -17,7 +17,7 @@ __all__ = ["run"]
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 1 if the key of `get` or `rm` is missing."""
+    """Run `coordlib map` and return its exit code, which is 1 if the key given to `get` or `rm` does not exist."""
     with Client(arguments) as client:
         if arguments.map is None:
             rows = named_rows(client, Maps.listing, ("map", "keys", "bytes", "revision"), arguments.prefix)
@@ -31,7 +31,7 @@ def run(arguments: argparse.Namespace) -> int:
         key = _key(arguments.key, arguments.key_type)
         if arguments.action == "put":
             text = read_argument(arguments.value)
-            value = text if arguments.text else parse_json(text, "For a plain text, add --text")
+            value = text if arguments.text else parse_json(text, "For plain text, add --text")
             items.put(key, value, ttl=arguments.ttl)
             return 0
         if arguments.action == "rm" and items.delete(key):

@@ -1,4 +1,4 @@
-"""`coordlib transfer`, `backup`, `restore`, `repair` and `move`."""
+"""The commands `coordlib transfer`, `backup`, `restore`, `repair` and `move`."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def _backup(arguments: argparse.Namespace) -> None:
 
 
 def _open_stream(path: str) -> BinaryIO | None:
-    """Open standard output or a pipe for a backup. Return None if `path` names anything else."""
+    """Open `path` for writing a backup if it is standard output or a named pipe. Otherwise return None."""
     if _names_descriptor(path, STDOUT):
         if os.isatty(STDOUT):
             raise UsageError(
@@ -98,7 +98,7 @@ def _open_stream(path: str) -> BinaryIO | None:
 
 
 def _names_descriptor(path: str, descriptor: int) -> bool:
-    """Return whether `path` is "-" or another name of a standard stream, such as /dev/stdout."""
+    """Return True if `path` is "-", or refers to the same file as `descriptor`, as /dev/stdout does."""
     with suppress(OSError):
         return path == "-" or os.path.samestat(os.stat(path), os.fstat(descriptor))
     return False
@@ -134,7 +134,7 @@ def _restore(arguments: argparse.Namespace) -> None:
 
 
 class _Survivor:
-    """The directory of one shard of a stopped member, and what the other members say of that shard."""
+    """One shard of a stopped member, with its stored data and the statuses that the other members report for the shard."""
 
     def __init__(self, storage: LogStorage, values: dict[str, Any], shard: int, seconds: float) -> None:
         self.storage = storage
@@ -149,7 +149,7 @@ class _Survivor:
         }
 
     def loss(self) -> str:
-        """What a repair gives up. Raises UsageError if a living member would lose less."""
+        """Describe what a repair would lose. Raise `UsageError` if a running member has a newer log and would lose less."""
         node, (group,) = self.node, self.found.groups.values()
         end = group.entries[-1] if group.entries else group.snapshot
         assert end is not None
@@ -167,7 +167,7 @@ class _Survivor:
 
 
 def _repair(arguments: argparse.Namespace) -> None:
-    """Repairs all shards if one needs it: they must have the same members."""
+    """Run `coordlib repair`. If any shard needs repair, repair all of them, because they must have the same members."""
     values, not_before_ms = _settings(arguments)
     directory, node, count = values["data_dir"], values["node"], values["shards"]
     _check_owner(directory)
@@ -232,7 +232,7 @@ def _move(arguments: argparse.Namespace) -> None:
 
 
 def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
-    """The member's settings, and --not-before in ms."""
+    """Return the member's validated settings, and the value of `--not-before` in milliseconds."""
     values = member_arguments(arguments)
     check_name(values["name"], "cluster")
     not_before_ms = time_ms(arguments.not_before or "0")
@@ -258,7 +258,11 @@ def _check_owner(directory: str) -> None:
 def _ask(
     values: dict[str, Any], shard: int, more: Iterable[tuple[str, str]], seconds: float
 ) -> dict[str, dict[str, Any]]:
-    """The status of each member that answers within this time. `more`: names and endpoints beyond the settings."""
+    """
+    Query the members of `shard`, and return the status of each member that responds within `seconds`.
+
+    `more` lists the names and endpoints of further members that are not in the settings.
+    """
     places = [*((name, endpoint_of(at, shard)) for name, at in values["members"].items()), *more]
     timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
     settings = ClientSettings(

@@ -1,4 +1,4 @@
-"""The output of all commands. Much of it is text from applications, so everything is escaped here."""
+"""Output functions for all commands. They escape everything, because much of the text comes from applications."""
 
 from __future__ import annotations
 

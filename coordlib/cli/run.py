@@ -64,9 +64,10 @@ def _fail(message: object, status: int) -> int:
 
 class _Command:
     """
-    The child process and the programs that it has started.
+    A command run as a child process, together with any processes that it starts.
 
-    They stay in our process group, so that the terminal, job control and a supervisor that kills the group treat us all alike.
+    They stay in our process group, so that the terminal, job control and a supervisor that kills the group treat all of
+    them in the same way as this process.
     """
 
     _process: subprocess.Popen[bytes]
@@ -104,7 +105,10 @@ class _Command:
         )
 
     def wait(self, grant: Grant) -> int:
-        """Return the command's exit status as a shell reports it. If the lock is lost, stop the command and raise."""
+        """
+        Wait for the command, and return its exit status as a shell would. If the lock is lost, stop it and raise
+        `LockLost`.
+        """
         while self._is_running():
             while self._received:
                 number = self._received.pop(0)
@@ -130,7 +134,7 @@ class _Command:
         self._pids = system.process_tree(child, self._pids)
 
     def _stop_with(self, number: int) -> None:
-        """Signal all of the command's processes, because a shell script does not pass a signal on."""
+        """Send a signal to the command and all its descendants, because shell scripts do not forward signals."""
         self._was_signalled = True
         self._update_pids()
         for pid in sorted(self._pids):  # usually parents first, so that a script does not run its next line

@@ -29,21 +29,25 @@ __all__ = ["run"]
 
 POLL_SECONDS: Final = 0.05
 START_SECONDS: Final = 86_400.0
-"""Members that give up are restarted at ever longer intervals, and may never run at the same time. So this one waits."""
+"""
+The default start timeout, which is long enough to be effectively unlimited.
+
+Members that exit are restarted at increasing intervals, so a quorum might never be running at the same time.
+"""
 
 
 class _StopRequested(BaseException):
-    """SIGTERM or SIGINT has arrived."""
+    """Raised in the main thread when the process receives SIGTERM or SIGINT."""
 
 
 def _request_stop(_signal: int, _frame: FrameType | None) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
+        signal.signal(number, signal.SIG_DFL)  # a second signal kills the process immediately
     raise _StopRequested
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Return 0 after a signal. Raise if the member stops by itself."""
+    """Run a member until SIGTERM or SIGINT arrives, then return 0. If the member fails, raise its error."""
     logging.basicConfig(
         level=logging.INFO if arguments.verbose else logging.WARNING,
         format="%(asctime)s %(levelname)s %(message)s",
@@ -58,11 +62,12 @@ def run(arguments: argparse.Namespace) -> int:
         for number in (signal.SIGTERM, signal.SIGINT):
             stack.callback(signal.signal, number, signal.signal(number, _request_stop))
         try:
-            # A handle runs the others: each shard needs a process of its own, and a member without files belongs to its handle.
+            # Otherwise the cluster object runs the member, because each shard needs its own process, and a member
+            # without files belongs to its cluster object.
             is_here = values.get("shards", 1) == 1 and settings.directory is not None
             driver = stack.enter_context(_serving(settings)) if is_here else None
             stack.callback(cluster.close)
-            if arguments.http is not None:  # now: the probes must answer while the member waits for others
+            if arguments.http is not None:  # first, so that probes work while the member waits for its peers
                 with fork.importing_extra("http"):
                     from coordlib.cli.http import serving
 
@@ -81,7 +86,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 @contextmanager
 def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
-    """Run the member in this process. One that applications have started makes room for it."""
+    """Run the member in this process during the `with` block, taking over from any member that an application has started."""
     settings = settings.with_directory()
     directory = MemberDirectory(settings)
     with ExitStack() as stack:
@@ -110,7 +115,7 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
 
 
 def _leave(directory: MemberDirectory, version: MemberVersion, attachment: PosixLock) -> None:
-    with suppress(OSError):  # somebody has removed the directory
+    with suppress(OSError):  # the directory may have been removed
         directory.detach(version, attachment)
         directory.remove_if_unused()
 

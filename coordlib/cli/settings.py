@@ -1,4 +1,4 @@
-"""The settings of a command, from its options, a file and the environment."""
+"""Loading of a command's settings from its options, a configuration file and the environment."""
 
 from __future__ import annotations
 
@@ -19,21 +19,25 @@ __all__ = ["client_settings", "local_member_arguments", "member_arguments", "sto
 
 def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     """
-    Return the keyword arguments of `Cluster`.
+    Return the keyword arguments for `Cluster`, taken from the command's options, its `--config` file and the
+    environment.
 
     Raises:
-        ConfigError: A setting is missing, unknown or wrong.
+        ConfigError: A setting is missing, unknown or invalid.
     """
     return load_member(_options(arguments), arguments.config)
 
 
 def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     """
-    Return the settings of a client, as `connect` does. But --timeout sets both timeouts, and it can ask etcd for the members.
+    Return the client settings for a command.
+
+    This works like `connect`, except that `--timeout` sets both timeouts, and that members can be discovered through
+    etcd.
 
     Raises:
-        ConfigError: A setting is missing, unknown or wrong.
-        StartError: The log is in etcd, and no member runs.
+        ConfigError: A setting is missing, unknown or invalid.
+        StartError: The log is in etcd, and no member is running.
     """
     values = load_client(_client_options(arguments), arguments.config)
     if values.get("log") and "endpoints" not in values:
@@ -41,13 +45,14 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
             values["endpoints"] = stored.endpoints()
         if not values["endpoints"]:
             raise StartError(
-                f"no member of cluster {values['cluster']!r} runs, says {stored.address}: start one"
+                f"no member of cluster {values['cluster']!r} is running, according to {stored.address}: "
+                "start one"
             )
     return make_client_settings(values, name)
 
 
 def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | None:
-    """Return the keyword arguments of `Cluster` if the settings name a `local_dir`, and otherwise None."""
+    """Return the keyword arguments for `Cluster` if the settings include a `local_dir`, or None if they do not."""
     given = _client_options(arguments)
     return (
         load_member(given, arguments.config) if "data_dir" in load_client(given, arguments.config) else None

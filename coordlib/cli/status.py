@@ -1,4 +1,4 @@
-"""`coordlib status`: show the status that each member reports of itself. Needs no quorum and opens no session."""
+"""`coordlib status`: show the status that each member reports. It works without a quorum and opens no session."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ __all__ = ["render", "run"]
 
 def run(arguments: argparse.Namespace) -> int:
     """
-    Return 0 if there is a leader, and all members answer that the settings or --endpoints name; else 1. Each shard counts.
+    Print the status of the cluster, and return the exit code.
 
-    So a probe of one member does not fail because another one is down. Raise if no member answers.
+    The code is 0 if every shard has a leader and all members named by the settings or `--endpoints` respond, and 1
+    otherwise. A probe of one member therefore does not fail because another is down. If no member responds, raise
+    `StartError`, or with `--json` print the reasons and return 2.
     """
     settings = client_settings(arguments, f"status-{os.getpid()}")
     if arguments.watch:
@@ -57,7 +59,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def render(*surveys: Survey) -> list[str]:
-    """Return the status as lines of text: a table of the members, then the problems."""
+    """Format the status as lines of text, with a table of the members followed by any problems."""
     columns = (
         "shard",
         "member",

@@ -44,7 +44,7 @@ def _append(arguments: argparse.Namespace, client: Client) -> None:
     advice = """Write the data like '{"amount": 7}'"""
     data = parse_json(read_argument(arguments.data), advice)
     if not isinstance(data, dict):
-        raise UsageError(f"the data of an event is a JSON object. {advice}")
+        raise UsageError(f"the data of an event must be a JSON object. {advice}")
     expected = ANY if arguments.expected is None else arguments.expected
     show(client.cluster.stream(arguments.stream).append((arguments.type, data), expected=expected).version)
 

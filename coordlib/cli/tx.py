@@ -1,10 +1,11 @@
-"""`coordlib tx`: list transactions, show unfinished ones, and record decisions that people make.
+"""
+`coordlib tx`: list transactions, show unfinished ones, and record manual decisions.
 
-This command asks the leader for the state in the log. The log does not know a prepared branch whose database no process
-watches. Only that database knows it: give `tx show` the name from there.
+The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
+not appear in the log. Look up its name in the database, and pass that to `tx show`.
 
-This command cannot change a decision. `resolve --abort` aborts an undecided transaction. In all other cases `resolve`
-records that people have ended a branch by hand, or will.
+The command cannot change a decision. `resolve --abort` aborts an undecided transaction. In all other cases, `resolve`
+only records that an operator has finished a branch manually, or is about to.
 """
 
 from __future__ import annotations
@@ -44,22 +45,22 @@ from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES
 __all__ = ["run"]
 
 READ_MAX: Final = 2 * PAGE
-"""Most rows that `tx list` reads in vain before it tries a shorter time span, unless more were requested."""
+"""The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
 
 WINDOW_MS: Final = 1000
 
 
 class _Branch(NamedTuple):
-    """A branch, with the names that people need to find it in its database."""
+    """A transaction branch, with the names that an operator needs to find it in its database."""
 
     gtid: bytes
     bqual: bytes
-    resource: str = ""  # empty: unknown
+    resource: str = ""  # empty if unknown
     node: str = ""
 
 
 class _Heuristic(NamedTuple):
-    """A branch that a person has ended by hand."""
+    """The record of a branch that an operator committed or rolled back manually."""
 
     gtid: bytes
     bqual: bytes
@@ -69,7 +70,7 @@ class _Heuristic(NamedTuple):
 
 
 class _State(NamedTuple):
-    """Everything that the cluster knows of one transaction."""
+    """The state of one transaction as recorded in the cluster, including its outcome and unfinished branches."""
 
     gtid: bytes
     status: TxStatus
@@ -81,12 +82,12 @@ class _State(NamedTuple):
 
 
 class _TxClient(Client):
-    """A client with the queries of this command."""
+    """A client with the transaction queries that `coordlib tx` needs."""
 
     who = f"{system.user_name()} by coordlib tx"
 
     def tag(self) -> bytes:
-        """Return the mark of this cluster's branches in databases."""
+        """Return the tag that identifies this cluster's branches in a database."""
         return cluster_tag(self.cluster._node.cluster_uuid)
 
     def state(self, gtid: bytes) -> _State:
@@ -104,7 +105,7 @@ class _TxClient(Client):
         )
 
     def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[Any]:
-        """Yield the remembered decisions, the oldest first."""
+        """Yield the transaction decisions that the cluster still retains, oldest first."""
         return self.rows(
             lambda after: Transactions.listing.encode(after, PAGE, is_only_pending),
             after=after,
@@ -124,15 +125,17 @@ class _TxClient(Client):
 
     @cached_property
     def date_offset_ms(self) -> int:
-        """Add it to a transaction time to get a date."""
+        """The offset to add to a transaction timestamp to convert it to wall-clock time."""
         return wall_ms() - self.now_ms()
 
     def parse_name(self, text: str) -> tuple[bytes, bytes | None]:
         """
-        Return (gtid, bqual) of a transaction's 32 hexadecimal digits, or of a branch's name in PostgreSQL.
+        Parse a transaction id (32 hexadecimal digits) or a PostgreSQL branch name, and return `(gtid, bqual)`.
+
+        `bqual` is None for a transaction id.
 
         Raises:
-            UsageError: It is neither, or a branch of another cluster.
+            UsageError: The text has neither form, or names a branch of another cluster.
         """
         if text.startswith(f"{FORMAT_ID}_"):
             names = parse_postgresql_gid(self.tag(), text)
@@ -142,7 +145,7 @@ class _TxClient(Client):
         return _parse_hex(text, "a transaction", GTID_SIZE), None
 
     def statements(self, branch: _Branch, *, is_commit: bool) -> list[str]:
-        """Return the statements that end a branch in its database."""
+        """Return the SQL statements that commit or roll back `branch` in PostgreSQL and in MariaDB."""
         verb = "COMMIT" if is_commit else "ROLLBACK"
         tag = self.tag()
         gid = postgresql_gid(tag, branch.gtid, branch.bqual)
@@ -163,9 +166,10 @@ def run(arguments: argparse.Namespace) -> int:
     }
     if arguments.action == "skip" and not arguments.original_is_stopped:
         raise UsageError(
-            "after a restore from a backup, the original cluster may have committed transactions that this one does not "
-            "know. This command makes their outcome unknown, instead of aborted. If the original still runs, it will "
-            "decide more. Stop its members and applications, then repeat this with --original-is-stopped"
+            "after a restore from a backup, the original cluster may have committed transactions that "
+            "this cluster has no record of. This command makes their outcome unknown instead of aborted. "
+            "If the original is still running, it will decide more transactions. Stop its members and "
+            "applications, then repeat this with --original-is-stopped"
         )
     with _TxClient(arguments) as client:
         return actions[arguments.action](arguments, client)
@@ -201,11 +205,11 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any]:
     """
-    Return the newest rows, newest first, and one more than `count` if there are more.
+    Return the `count` most recent decisions, newest first, plus one extra row if there are more.
 
-    There may be millions of rows. The cluster lists them in the order of their names, which begin with the time. So this
-    function asks for the rows of the last second, then for longer time spans until there are enough. If a span has far too
-    many rows, it tries shorter ones.
+    There may be millions of decisions. The cluster lists them in order of their ids, which begin with a timestamp, so
+    this function requests the last second and then widens the time span until it has enough. If a span contains far too
+    many rows, it narrows the span again.
     """
     now_ms, most = client.now_ms(), max(READ_MAX, 2 * count)
     too_short_ms, too_long_ms, window_ms = 0, 0, WINDOW_MS
@@ -283,14 +287,14 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
     return 1 if notes or oldest_ms > IN_DOUBT_MS_MAX else 0
 
 
-# --- decisions of people ------------------------------------------------------------------------------------
+# --- manual decisions ---------------------------------------------------------------------------------------
 
 _NOT_FORCED: Final = """nothing was changed. With --force this will:
 
 {what}
 
-A decision by hand can contradict the other branches. Then the transaction is half done, and only people can repair it. Use it
-only for a branch that can never finish: its database is lost, or the outcome is no longer known. Recovery
+A manual decision can contradict the other branches, which leaves the transaction half done until you repair the data. Use it
+only for a branch that can never finish, because its database is lost or the outcome is no longer known. Recovery
 finishes all other branches within seconds, once the cluster has a quorum and the databases can be reached. If you are sure,
 repeat this with --force"""
 
@@ -311,12 +315,13 @@ def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State) -> int:
-    """Abort an undecided transaction in the log."""
+    """Record an abort decision for an undecided transaction, provided that `--force` was given."""
     name = text_of(state.gtid)
     if arguments.is_commit:
         raise ConditionFailed(
-            f"transaction {name} is undecided and cannot be committed by hand: only its initiator knows whether all "
-            "branches are prepared, and has the replicated changes. It commits by itself, or it can be aborted with --abort"
+            f"transaction {name} is undecided and cannot be committed by hand: only its initiator knows "
+            "whether all branches are prepared, and has the replicated changes. Wait for the initiator "
+            "to commit it, or abort it with --abort"
         )
     alive = " (its initiator is alive and will be told)" if state.is_initiator_alive else ""
     if not arguments.force:
@@ -331,7 +336,7 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State) -> i
 
 
 def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
-    """Record that people end branches by hand, and print the statements for it."""
+    """Record that branches are being finished manually, and print the SQL statements that finish them."""
     name = text_of(state.gtid)
     branches = [branch for branch in state.pending if bqual in (None, branch.bqual)]
     if bqual is not None and not branches:
@@ -384,8 +389,8 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
 def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
     now_ms, lifetime_ms, _ = client.query(Transactions.clock.encode(), to=ALL_HIGHEST)
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
-    # The name of a transaction is at most its longest lifetime ahead of the decision.
-    now_ms = max(now_ms, wall_ms())  # the original's time went on while this state was in the backup
+    # The timestamp in a transaction's id is ahead of its decision by at most the maximum lifetime.
+    now_ms = max(now_ms, wall_ms())  # the original kept running after the backup was taken
     wanted_ms = max(now_ms, not_before_ms) + lifetime_ms
     client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
     replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
@@ -406,14 +411,14 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _is_unlisted(bqual: bytes, state: _State) -> bool:
-    """Whether it is a callee's branch that must not commit, although its transaction has."""
+    """Return True if `bqual` is a callee's branch that the commit decision does not list, and so must be rolled back."""
     name = BranchName.unpack(bqual)
     is_pending = any(branch.bqual == bqual for branch in state.pending)
     return state.status is TxStatus.COMMITTED and name is not None and name.execution != 0 and not is_pending
 
 
 def _advice(bqual: bytes, state: _State) -> str:
-    """Return what to do about a branch that a database still has prepared."""
+    """Return advice for the operator on a branch that is still prepared in its database."""
     if state.status is TxStatus.NONE and state.is_initiator_alive:
         return "this branch waits for its initiator, which is alive"
     if state.status is TxStatus.UNKNOWN:

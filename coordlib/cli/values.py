@@ -1,4 +1,4 @@
-"""Values of maps and events on the command line: JSON in, JSON out."""
+"""Parsing and printing of map values and events on the command line, where they are written as JSON."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ def parse_json(text: str, advice: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise UsageError(f"{text!r:.60} is no JSON ({error}). Nothing was written. {advice}") from error
+        raise UsageError(
+            f"{text!r:.60} is not valid JSON ({error}). Nothing was written. {advice}"
+        ) from error
 
 
 def to_json(value: Any) -> str:
-    """Bytes become hexadecimal digits. Dates and other values without a form in JSON become texts."""
+    """Format `value` as JSON. Bytes are written in hexadecimal, and dates and other unsupported types as strings."""
     text = json.dumps(_plain(value), ensure_ascii=False)
     if text.isprintable():
         return text
@@ -50,7 +52,7 @@ def _plain(value: Any) -> Any:
 def named_rows(
     client: Client, listing: Any, columns: Iterable[str], prefix: str | None
 ) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a listing whose names have the prefix."""
+    """Yield a dict for each row of `listing` whose name starts with `prefix`."""
     for name, *rest in client.named(listing):
         text = name.decode("utf-8", "backslashreplace")
         if text.startswith(prefix or ""):
@@ -58,7 +60,7 @@ def named_rows(
 
 
 def print_rows(arguments: argparse.Namespace, rows: Iterable[dict[str, Any]], empty: str) -> None:
-    """Print the first -n rows, as a table or (with --json) as a list."""
+    """Print as many rows as the `-n` option allows, as a table or as a JSON list. If a table has no rows, print `empty`."""
     found = list(islice(rows, arguments.count + 1))
     shown = found[: arguments.count]
     if arguments.json:

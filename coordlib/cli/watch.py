@@ -20,13 +20,17 @@ from coordlib.monitoring.overview import Overview, OverviewTable, take_overview
 __all__ = ["draw", "watch"]
 
 REFRESH_SECONDS: Final = 1.0
-FRAME_LINES: Final = 3  # of a table: two borders and the titles
+FRAME_LINES: Final = 3  # lines per table for its two borders and its header
 _COLOURS: Final = {"healthy": "green", "degraded": "yellow", "unavailable": "red"}
 _ROLE_STYLES: Final = {"leader": "bold cyan", "follower": "", "no answer": "red"}
 
 
 def watch(settings: ClientSettings) -> int:
-    """Draw the cluster every second until Ctrl-C, also while no member answers. A pipe gets one picture after the other."""
+    """
+    Redraw the cluster's status every second until Ctrl-C, even while no member responds.
+
+    If the output is not a terminal, print each frame after the previous one.
+    """
     console = Console()
     screen = (
         Live(console=console, screen=True, auto_refresh=False) if console.is_interactive else nullcontext()
@@ -43,7 +47,7 @@ def watch(settings: ClientSettings) -> int:
 
 
 def draw(overview: Overview, console: Console) -> Group:
-    """The members and the problems, and as much of the tables as fits on the screen."""
+    """Render one frame, with the members, the problems, and as many rows of the other tables as fit on the screen."""
     colour = _COLOURS[overview.health]
     totals = [
         *(f"{name.capitalize()} {format_rate(rate)}/s" for name, rate in overview.rates.items()),

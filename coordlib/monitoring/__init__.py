@@ -1,14 +1,14 @@
 """
-Shows a running cluster to people and to their tools. See docs/operate/monitoring.md.
+Monitoring of a running cluster, for operators and their tools. See docs/operate/monitoring.md.
 
 ::
 
-    observer   a client without a session: it asks all members for their status
-    health     what these statuses mean: the leader, and the problems in words
-    overview   everything that the status page and `coordlib status --watch` show
+    observer   a client without a session, which asks all members for their status
+    health     interprets the statuses, to find the leader and describe any problems
+    overview   the content of the status page and of `coordlib status --watch`
     web        the ASGI application: probes, metrics, and the files in page/
     metrics    Prometheus
     tracing    OpenTelemetry
 
-Only the last three need extras. No node depends on this package, and no value of a map or an event passes through it.
+Only the last three need extras. No node depends on this package, and it never handles map values or event data.
 """

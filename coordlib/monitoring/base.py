@@ -1,4 +1,4 @@
-"""What monitoring needs from a cluster's handle, and how it sees the handle's operations."""
+"""The interface that monitoring needs from a cluster object, and the naming of operations in metrics and traces."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["MonitoredNode", "error_code", "operation_name"]
 
 T = TypeVar("T")
 
-# Dashboards rely on the names of operations. These modules give theirs another prefix than the name of their file.
+# Dashboards rely on the names of operations. Operations in these modules have a prefix that differs from the file name.
 _PREFIXES: Final = {
     "consumers/consumer_groups": "consumers",
     "consumers/runner": "consumers",
@@ -36,7 +36,7 @@ _PREFIXES: Final = {
     "transactions/coordinator": "transactions",
     "transactions/initiator": "transactions",
 }
-# And these operations have another name than their generator.
+# These operations have a name that differs from that of their generator.
 _NAMES: Final = {
     "consumers.supervise": "consumers.patient_round",
     "elections.leadership": "elections.leads_here",
@@ -46,7 +46,7 @@ _NAMES: Final = {
 
 
 class MonitoredNode(Protocol):
-    """See `api.cluster.node.ClusterNode`."""
+    """The part of `ClusterNode` that monitoring uses. See `api.cluster.node.ClusterNode` for the methods."""
 
     observer_settings: ClientSettings | None
 
@@ -59,7 +59,11 @@ class MonitoredNode(Protocol):
 
 
 def operation_name(operation: Any) -> str:
-    """Name an operation after its module and its generator: "locks.acquire". So the number of names is bounded."""
+    """
+    Return the name of an operation for metrics and traces, such as "locks.acquire".
+
+    The name is derived from the module and the generator function, so the number of distinct names is bounded.
+    """
     return _name_of(operation.gi_code)
 
 
@@ -72,6 +76,10 @@ def _name_of(code: CodeType) -> str:
 
 
 def error_code(error: BaseException | None) -> str:
-    """The code of an operation's failure, or "". A missing key, a cancelled task or a lock that is taken is no failure."""
+    """
+    Return the error code to report for a failed operation, or an empty string if it does not count as a failure.
+
+    A missing key, a cancelled task and a busy lock are not failures.
+    """
     is_answer = isinstance(error, KeyError | LockTimeout | LockCancelled)
     return error.code if isinstance(error, CoordError) and not is_answer else ""

@@ -1,7 +1,7 @@
 """
-What the statuses of the members mean. `coordlib status`, `coordlib doctor` and the status page all say it in these words.
+Interpretation of the members' statuses, shared by `coordlib status`, `coordlib doctor` and the status page.
 
-A member that is not formed yet reports fewer keys. So most keys are optional here.
+Most keys of a status are treated as optional, because a member reports fewer of them until its cluster is formed.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ __all__ = [
 
 Status: TypeAlias = Mapping[str, Any]
 
-LAG_MAX: Final = 20_000  # entries; a busy cluster writes so many in about a second
+LAG_MAX: Final = 20_000  # entries, or about a second of writes in a busy cluster
 CLOCK_SPREAD_MS_MAX: Final = 2000  # NTP keeps clocks far closer
-FREE_BYTES_MIN: Final = 256 << 20  # for new segments of the log, beside the room for snapshots
+FREE_BYTES_MIN: Final = 256 << 20  # for new log segments, in addition to the space for snapshots
 LATE_MS_MAX: Final = 300  # the shortest election timeout, by default
 IN_DOUBT_MS_MAX: Final = 60_000
-"""Recovery finishes the branches of a transaction faster than this, if all processes run."""
+"""The age at which an unfinished transaction is reported. Recovery takes less than this if all processes are running."""
 
 _BAD_INPUT: Final = {
     "auth-failed": "messages that failed authentication",
@@ -46,12 +46,12 @@ _BAD_INPUT: Final = {
 @dataclass(frozen=True, slots=True)
 class Survey:
     """
-    The answers of the members at one moment. A cluster with shards has a survey for each.
+    The statuses that the members reported at one point in time. A sharded cluster has one survey for each shard.
 
     Attributes:
-        statuses: Member -> its status, if it has answered.
-        connection_problems: Why the observer cannot talk to other members.
-        duration_ms: All statuses were made within this time.
+        statuses: The status of each member that responded, by name.
+        connection_problems: The reasons why other members could not be reached.
+        duration_ms: How long it took to collect the statuses.
     """
 
     cluster: str
@@ -61,7 +61,7 @@ class Survey:
 
     @property
     def newest(self) -> Status:
-        """The status of the member that has applied the most entries, if possible the leader; empty if no member answers."""
+        """The status of the member that has applied the most entries, preferring the leader. Empty if no member responded."""
         return max(
             self.statuses.values(),
             key=lambda status: (status.get("applied_index", 0), status.get("role") == "leader"),
@@ -70,7 +70,7 @@ class Survey:
 
     @property
     def endpoints(self) -> dict[str, str]:
-        """Member -> endpoint, sorted by name. Before the cluster is formed, the endpoints are empty."""
+        """The endpoint of each member, sorted by name. The endpoints are empty until the cluster is formed."""
         listed = {name: entry["endpoint"] for name, entry in self.newest.get("members", {}).items()}
         return dict(sorted((listed or dict.fromkeys(self.statuses, "")).items()))
 
@@ -84,7 +84,7 @@ class Survey:
 
     @property
     def leader(self) -> str:
-        """The leader of the newest term, or "". Its followers name it, too: it may be out of reach."""
+        """The name of the latest term's leader, or an empty string. It may be known only from its followers' reports."""
         return max((s["leader"] for s in self.statuses.values() if s.get("term") == self.term), default="")
 
     @property
@@ -103,13 +103,16 @@ class Survey:
 
     @property
     def etcd(self) -> Status:
-        """What the leader, or else another member, knows of etcd. Empty if the members keep the log."""
+        """
+        The state of etcd as seen by the leader, or else by another member. Empty if the members keep the log
+        themselves.
+        """
         found: Status = self.statuses.get(self.leader, self.newest).get("etcd", {})
         return found
 
     @property
     def log(self) -> str:
-        """Who keeps the log, and how it does."""
+        """A one-line description of where the log is stored, including request statistics if it is in etcd."""
         if not (etcd := self.etcd):
             return "Raft, on the disks of the members"
         mean_ms = etcd["requests_ms"] / max(1, etcd["requests"])
@@ -121,7 +124,7 @@ class Survey:
 
     @property
     def rates(self) -> dict[str, float]:
-        """The "commits" and the "aborts" per second, if the leader answers. Shard 0 has those of all transactions."""
+        """The transaction "commits" and "aborts" per second, if the leader responded. Shard 0 counts those of all shards."""
         found = self.statuses.get(self.leader, {}).get("transactions", {})
         return {
             name: found[key] / 60 for name in ("commits", "aborts") if (key := f"{name}_per_minute") in found
@@ -135,12 +138,15 @@ class Survey:
         return f"{role}, {state}" if state in ("joining", "leaving", "replaced") else role
 
     def lag(self, name: str) -> int:
-        """The committed entries that an answering member has not applied."""
+        """
+        Return the number of committed entries that the member `name` has not applied yet. The member must have
+        responded.
+        """
         return max(0, self.commit_index - int(self.statuses[name].get("applied_index", 0)))
 
     def problems(self) -> list[str]:
-        """Everything that is wrong now. Each text goes away with its cause."""
-        # If all members answer, these are about former members, or about a second way to a member.
+        """Return a message for each current problem. A message is no longer returned once its cause has been fixed."""
+        # If all members respond, connection problems only concern former members, or a second route to a member.
         texts = list(self.connection_problems) if self.silent or not self.leader else []
         for name, endpoint in self.endpoints.items():
             if name in self.statuses:
@@ -152,7 +158,7 @@ class Survey:
         return list(dict.fromkeys([*texts, *self._clock_problems(), *self._state_problems()]))
 
     def incidents(self) -> Iterator[str]:
-        """The bad input and the pauses of each member since its start. Their causes may be gone."""
+        """Yield messages about bad input, repairs and stalls since each member started. Their causes may no longer exist."""
         for name, status in sorted(self.statuses.items()):
             for code, count in sorted({**status.get("counters", {}), **status.get("wire", {})}.items()):
                 if count and code in _BAD_INPUT:
@@ -174,7 +180,8 @@ class Survey:
 
     def _member_problems(self, name: str) -> Iterator[str]:
         status = self.statuses[name]
-        about_silent = tuple(f"member {other!r} at " for other in self.silent)  # `problems` names these once
+        # `problems` already reports these.
+        about_silent = tuple(f"member {other!r} at " for other in self.silent)
         yield from (text for text in status.get("problems", ()) if not text.startswith(about_silent))
         yield from status.get("wire_problems", {}).values()
         for other, entry in status.get("members", {}).items():
@@ -211,7 +218,11 @@ class Survey:
 
 
 def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:
-    """The texts of all shards, each once. A text names its shards, unless all have it."""
+    """
+    Merge the lists of messages from all shards, removing duplicates.
+
+    Each message is prefixed with the shards that reported it, unless all of them did.
+    """
     found: dict[str, list[str]] = {}
     for index, texts in enumerate(shards):
         for text in dict.fromkeys(texts):
@@ -237,13 +248,13 @@ def problems_of(surveys: Sequence[Survey]) -> list[str]:
     for name in sorted({name for members in lists for name in members}):
         if len({members.get(name, {}).get("state") for members in lists}) > 1:
             texts.append(
-                f"a change of member {name} is complete in only some shards. If this lasts, repeat the change"
+                f"a change of member {name} is complete in only some shards. If this persists, repeat the change"
             )
     return texts
 
 
 def etcd_problems(etcd: Status) -> list[str]:
-    """From the status of a client of etcd."""
+    """Return the connection problems and alarms of the etcd servers, given the status of an etcd client."""
     texts: list[str] = []
     for name, server in etcd.get("servers", {}).items():
         texts += [f"etcd at {name}: {server['problem']}"] if "problem" in server else server.get("alarms", ())
@@ -251,10 +262,13 @@ def etcd_problems(etcd: Status) -> list[str]:
 
 
 def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:
-    """A warning if the disk has no room for the next snapshot and the log until then; else ""."""
+    """Return a warning if the disk has too little space for the next snapshot and the log, or else an empty string."""
     if free_bytes >= FREE_BYTES_MIN + 2 * state_bytes:
         return ""
-    return f"only {format_size(free_bytes)} of the disk are free. A member stops when its disk is full: make room"
+    return (
+        f"only {format_size(free_bytes)} of the disk is free. A member stops when its disk is full, so free "
+        "some space"
+    )
 
 
 def format_rate(rate: float) -> str:

@@ -1,4 +1,4 @@
-"""Metrics for Prometheus. A scrape reads the status of the node; only the operations are measured as they happen."""
+"""Prometheus metrics. Operations are measured as they run, and all other values are read from the status on each scrape."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from coordlib.ops.request import OpGen
 
 __all__ = ["Metrics"]
 
-# From a read by lease to a long wait for a lock.
+# These range from a lease read to a long wait for a lock.
 BUCKETS_SECONDS: Final = (
     0.00025,
     0.0005,
@@ -42,46 +42,47 @@ BUCKETS_SECONDS: Final = (
     60,
 )
 
-# Name, place in the status, help. A name with "_total" is a counter. A name with "_seconds" is in ms in the status.
+# Each row has the metric's name, its path in the status, and its help text. Names that end in "_total" are counters. If
+# a name contains "_seconds", the status holds the value in milliseconds.
 _NUMBERS: Final = (
-    ("term", "term", "The newest term that this node knows."),
+    ("term", "term", "The latest term that this node has seen."),
     ("leader_changes_total", "counters.leader_changes", "New leaders that this node has seen."),
     ("commit_index", "commit_index", "The last log entry that is committed."),
     ("applied_index", "applied_index", "The last log entry that this member has applied."),
     ("snapshot_index", "snapshot_index", "The last log entry in the snapshot of this member."),
-    ("requests_pending", "calls_pending", "Requests of this node that have no answer yet."),
-    ("sessions_expired_total", "counters.expired", "Sessions that this member has ended as leader."),
+    ("requests_pending", "calls_pending", "Requests from this node that are awaiting a reply."),
+    ("sessions_expired_total", "counters.expired", "Sessions that this member has expired as leader."),
     ("late_max_seconds", "late_ms_max", "The longest time for which the node thread did not run."),
-    ("disk_free_bytes", "disk.free_bytes", "Free room in the file system of data_dir."),
+    ("disk_free_bytes", "disk.free_bytes", "Free space in the file system of data_dir."),
     ("disk_size_bytes", "disk.size_bytes", "Size of the file system of data_dir."),
-    ("events_room_bytes", "events.room_bytes", "Room for new events on this member's disk. At 0, appends are refused."),
+    ("events_room_bytes", "events.room_bytes", "Space for new events on this member's disk. At 0, appends are refused."),
     ("events_damaged_files", "events.damaged_files", "Files of events that are damaged, and not repaired yet."),
     ("events_repaired_files_total", "events.repaired_files", "Damaged files of events that this member has repaired."),
-    ("etcd_requests_total", "etcd.requests", "Requests of this member to etcd, without watches."),
+    ("etcd_requests_total", "etcd.requests", "Requests from this member to etcd, excluding watches."),
     ("etcd_failures_total", "etcd.failures", "Requests to etcd that have failed."),
-    ("etcd_request_seconds_total", "etcd.requests_ms", "Duration of all requests to etcd."),
+    ("etcd_request_seconds_total", "etcd.requests_ms", "Total duration of all requests to etcd."),
     ("etcd_batches_total", "counters.etcd_batches", "Batches of entries that this member has written to etcd."),
     ("state_bytes", "state.state_bytes", "Size of the replicated state."),
-    ("history_bytes", "state.history_bytes", "Size of the history of all maps. At its limit, the oldest changes go."),
+    ("history_bytes", "state.history_bytes", "Size of the history of all maps. At the limit, old changes are dropped."),
     ("transactions_committed_total", "counters.commits", "Commits that clients have reported to this member as leader."),
     ("transactions_aborted_total", "counters.aborts", "Aborts that clients have reported to this member as leader."),
-    ("transactions_remembered", "transactions.committed", "Commits that are remembered. At their limit, the oldest go."),
+    ("transactions_remembered", "transactions.committed", "Commits on record. At the limit, the oldest are dropped."),
     ("transactions_pending", "transactions.pending", "Commits with unfinished branches. Many are normal under load."),
     ("transactions_pending_oldest_seconds", "transactions.pending_oldest_ms", "Age of the oldest pending transaction."),
-    ("transactions_heuristic", "transactions.heuristics", "Branches that people have ended by hand."),
+    ("transactions_heuristic", "transactions.heuristics", "Branches that were finished manually."),
     ("in_doubt_oldest_seconds", "transactions_here.in_doubt_oldest_ms", "Age of the oldest prepared branch of this process."),
 )  # fmt: skip
 
-# Numbers of the machine that do not count its objects.
+# Statistics of the state machine that are not object counts.
 _NO_OBJECTS: Final = re.compile("^tx_|_bytes|_ms$|_index$|^(duplicates|errors|grants)$")
 
 
 class Metrics(Collector):
     """
-    The collector of one handle, and the `request.Instrument` that measures its operations.
+    The Prometheus collector of one cluster object. It is also the `request.Instrument` that measures its operations.
 
     Raises:
-        ConfigError: PROMETHEUS_MULTIPROC_DIR is set, but cannot be used.
+        ConfigError: PROMETHEUS_MULTIPROC_DIR is set, but is not a writable directory.
     """
 
     def __init__(self, stats: Callable[[], Status]) -> None:
@@ -89,7 +90,7 @@ class Metrics(Collector):
         self._directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
         if self._directory is not None and not os.access(f"{self._directory}/.", os.W_OK):
             raise ConfigError(
-                f"PROMETHEUS_MULTIPROC_DIR={self._directory} is no writable directory: create it"
+                f"PROMETHEUS_MULTIPROC_DIR={self._directory} is not a writable directory: create it"
             )
         self._durations = Histogram(
             "coordlib_operation_duration_seconds",
@@ -114,7 +115,7 @@ class Metrics(Collector):
         return end
 
     def describe(self) -> list[Metric]:
-        """Without this method, a registry would call `collect` at once, and so start the node."""
+        """Return an empty list, so that registering the collector does not call `collect` and thereby start the node."""
         return []
 
     def collect(self) -> Iterator[Metric]:
@@ -122,7 +123,7 @@ class Metrics(Collector):
             status = self._stats()
         except CoordError:
             status = {}
-        # The numbers of the whole handle go with its first shard.
+        # Values for the cluster object as a whole are reported with its first shard.
         yield from _of_shards([status, *status["shards"][1:]]) if "shards" in status else _of_node(status)
         stuck = GaugeMetricFamily(
             "coordlib_consumer_stuck",
@@ -151,7 +152,7 @@ def _of_node(status: Status) -> Iterator[Metric]:
 
 
 def _of_shards(statuses: Iterable[Status]) -> Iterable[Metric]:
-    """The metrics of each shard, with the label `shard`."""
+    """Return the metrics of all shards, adding a `shard` label to each sample."""
     families: dict[str, Metric] = {}
     for index, status in enumerate(statuses):
         for metric in _of_node(status):
@@ -175,12 +176,14 @@ def _numbers(status: Status) -> Iterator[Metric]:
 
 def _log(status: Status) -> Iterator[Metric]:
     if not status.get("is_client"):
-        kind = GaugeMetricFamily("coordlib_log_info", "Who keeps the log: raft or etcd.", labels=["log"])
+        kind = GaugeMetricFamily(
+            "coordlib_log_info", "Where the log is stored: raft or etcd.", labels=["log"]
+        )
         kind.add_metric([status.get("log", "raft")], 1)
         yield kind
     if "etcd" in status:
         up = GaugeMetricFamily(
-            "coordlib_etcd_healthy", "1 if this server answers, without an alarm.", labels=["server"]
+            "coordlib_etcd_healthy", "1 if this server responds and has no alarm.", labels=["server"]
         )
         size = GaugeMetricFamily(
             "coordlib_etcd_size_bytes", "Size of this server's database.", labels=["server"]
@@ -193,7 +196,9 @@ def _log(status: Status) -> Iterator[Metric]:
 
 
 def _families(status: Status) -> Iterator[Metric]:
-    up = GaugeMetricFamily("coordlib_member_up", "1 if this member reaches that one.", labels=["member"])
+    up = GaugeMetricFamily(
+        "coordlib_member_up", "1 if this node can reach the given member.", labels=["member"]
+    )
     for name, entry in status.get("members", {}).items():
         up.add_metric([name], entry["is_up"])
     objects = GaugeMetricFamily("coordlib_objects", "Objects in the replicated state.", labels=["kind"])
@@ -207,7 +212,7 @@ def _families(status: Status) -> Iterator[Metric]:
         wire.add_metric([name], count)
     used = GaugeMetricFamily("coordlib_quota_used", "How much of this limit is used.", labels=["limit"])
     limits = GaugeMetricFamily(
-        "coordlib_quota_limit", "Beyond it, calls raise QuotaExceeded.", labels=["limit"]
+        "coordlib_quota_limit", "The limit beyond which calls raise QuotaExceeded.", labels=["limit"]
     )
     for name, (amount, maximum) in status.get("quotas", {}).items():
         used.add_metric([name], amount)

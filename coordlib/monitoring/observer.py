@@ -1,4 +1,4 @@
-"""A client that only asks for statuses. It opens no session, so it writes nothing to the log and needs no quorum."""
+"""A client for monitoring. It opens no session, so it writes nothing to the log and works without a quorum."""
 
 from __future__ import annotations
 
@@ -18,20 +18,21 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["MonitoringClient"]
 
 SETTLE_MS: Final = 1000
-"""A new observer waits so long for its connections. After that, a member without one counts as silent."""
+"""How long a new client waits for its connections before it treats unconnected members as unresponsive."""
 
 SILENCES_MAX: Final = 10
-"""The check of a member's events is given up when it has answered none of so many queries in a row."""
+"""The number of consecutive unanswered queries after which `check_events` stops waiting for a member."""
 
 
 class MonitoringClient:
     """
-    Connects to all members until it is closed. Thread-safe.
+    A client that stays connected to all members in order to query their status. Thread-safe.
 
-    A `with` block begins when one member answers, and raises StartError if none does.
+    Entering a `with` block waits until one member responds, and raises `StartError` if none does.
 
     Args:
-        others: The settings for the other shards. By default they follow from `settings`, and from what the members say.
+        others: The settings for the other shards. By default they are derived from `settings` and from the number of
+            shards that the members report.
     """
 
     def __init__(self, settings: ClientSettings, *others: ClientSettings) -> None:
@@ -61,7 +62,7 @@ class MonitoringClient:
 
     @property
     def shards(self) -> list[MonitoringClient]:
-        """An observer for each shard that is known. This one is the first."""
+        """The monitoring clients of all known shards, starting with this one."""
         settings, count = self._settings, self.driver.shard_count
         with self._lock:
             if settings.group is None and not self._others and self.driver.is_running:
@@ -71,8 +72,11 @@ class MonitoringClient:
         return [self, *self._others]
 
     def surveys(self) -> list[Survey]:
-        """The survey of each shard. They run at the same time, because each waits for silent members."""
-        surveys = [] if self._others else [self.survey()]  # it tells the number of shards
+        """
+        Return a survey of each shard. The shards are queried in parallel, because each may wait for unresponsive
+        members.
+        """
+        surveys = [] if self._others else [self.survey()]  # this reveals the number of shards
         ended = do_all(dict(enumerate(shard.survey for shard in self.shards[len(surveys) :])))
         for survey, error in ended.values():
             if error is not None:
@@ -81,7 +85,7 @@ class MonitoringClient:
         return surveys
 
     def survey(self) -> Survey:
-        """Ask every member for its status in this shard."""
+        """Ask every member for its status in this shard, and return the responses as a `Survey`."""
         driver = self.driver
         self._settled_ms = self._settled_ms or driver.clock() + min(SETTLE_MS, self._timeout_ms)
         while True:
@@ -97,9 +101,10 @@ class MonitoringClient:
 
     def check_events(self) -> Survey:
         """
-        Let the members read all their events in this shard, and repair what they can. Waits while any of them is at it.
+        Make the members verify their stored events in this shard and repair what they can, and wait until they are
+        done.
 
-        The survey has only the members that have finished.
+        The returned survey includes only the members that completed the check.
         """
         self.survey()  # waits for the connections
         statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
@@ -110,7 +115,7 @@ class MonitoringClient:
                 silences[name] = 0 if events else silences[name] + 1
                 if events and not events["is_checking"] and events["checks"]:
                     finished[name] = statuses[name]
-                # Without a check, the member has restarted.
+                # A member that reports no checks has restarted.
                 if name in finished or silences[name] > SILENCES_MAX or (events and not events["checks"]):
                     del silences[name]
             if not silences:
@@ -120,10 +125,11 @@ class MonitoringClient:
 
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """
-        Send queries together, and return their decoded replies. With `may_be_stale`, any member may answer.
+        Send several queries at once, and return their decoded replies. If `may_be_stale` is True, any member may
+        answer.
 
         Raises:
-            CoordError: One of them failed.
+            CoordError: One of the queries failed.
         """
         kind = RequestKind.LOCAL_QUERY if may_be_stale else RequestKind.QUERY
 

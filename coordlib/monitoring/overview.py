@@ -1,7 +1,8 @@
 """
-Everything that the status page and `coordlib status --watch` show, ready to print.
+The content of the status page and of `coordlib status --watch`, formatted for display.
 
-Both draw any table that they get. So a new kind of state needs one method of `_Tables`, and its place in `_Tables.all`.
+Both render whatever tables they are given. To show a new kind of state, add a method to `_Tables` and list it in
+`_Tables.all`.
 """
 
 from __future__ import annotations
@@ -45,12 +46,14 @@ _FOLDERS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}  # 
 @dataclass(frozen=True, slots=True)
 class OverviewTable:
     """
+    A table for the status page and `coordlib status --watch`.
+
     Attributes:
-        columns: Their titles. A title that begins with ">" is aligned to the right.
-        rows: Texts, also for numbers: JavaScript would round a fencing token.
-        empty: Shown if there is no row. Without this text, an empty table is left out.
-        has_more: Only the first rows are here.
-        is_problem: Each row needs a person's attention.
+        columns: The column titles. A column whose title begins with ">" is right-aligned.
+        rows: The cells as strings, even for numbers, because JavaScript would round a fencing token.
+        empty: The text to show if there are no rows. Without it, an empty table is omitted.
+        has_more: True if the rows were truncated.
+        is_problem: True if every row needs an operator's attention.
     """
 
     title: str
@@ -85,10 +88,12 @@ class Overview:
 
 def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
     """
-    Ask the members. Without a leader, the tables show the state of one member. All texts are escaped for display.
+    Query the members, and return an overview of the cluster with all text escaped for display.
+
+    If there is no leader, the tables show the possibly stale state of one member.
 
     Args:
-        prefix: List only locks, maps and the like whose names begin with it.
+        prefix: List only the locks, maps and other objects whose names begin with this prefix.
     """
     surveys = observer.surveys()
     found: dict[int, list[OverviewTable]] = {}
@@ -129,7 +134,7 @@ def _totals(surveys: Sequence[Survey]) -> dict[str, str]:
 
 
 def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOverview:
-    """Its numbers are sums over all shards."""
+    """Return the overview of the member `name`, with its figures summed over all shards."""
     statuses = [survey.statuses.get(name, {}) for survey in surveys]
     disks = [status["disk"] for status in statuses if "disk" in status]
     facts = dict.fromkeys(("Applied", "Lag", "Mean write", "Disk free"), "-")
@@ -148,7 +153,7 @@ def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOvervi
         facts["Mean etcd request"] = f"{etcd['requests_ms'] / etcd['requests']:.1f} ms"
         facts["Failed requests"] = f"{etcd['failures']:,}"
     roles = [survey.role(name) for survey in surveys]
-    role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the least usual one
+    role = min(roles, key=lambda role: (role == "follower", role == "leader"))  # the most unusual role
     if roles.count(role) < len(roles):
         role = f"{role}, {roles.count(role)} of {len(roles)}"
     return MemberOverview(name, role, printable(endpoint), facts, disk_used)
@@ -184,10 +189,10 @@ def _shards(surveys: Sequence[Survey]) -> OverviewTable:
 
 
 def _joined(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
-    """Join the tables of all shards. Each row gets the number of its shard."""
+    """Merge the corresponding tables of all shards, adding a column with the shard number."""
     for tables in zip(*shards.values(), strict=True):
         first = tables[0]
-        # In turns, so that each shard has its newest events among the first rows.
+        # Interleave the rows, so that each shard's newest events are near the top.
         turns = zip_longest(*(table.rows for table in tables))
         rows = [(*row, str(index)) for turn in turns for index, row in zip(shards, turn, strict=True) if row]
         if first.columns[0] == "Name":
@@ -219,7 +224,7 @@ def _owners(first: list[str], count: int) -> str:
 
 
 class _Tables:
-    """Reads the replicated state. The number of queries and the size of their replies are bounded."""
+    """Builds the overview tables of one shard, using a bounded number of queries with replies of bounded size."""
 
     def __init__(self, observer: MonitoringClient, prefix: bytes, *, may_be_stale: bool) -> None:
         self._observer = observer
@@ -240,9 +245,10 @@ class _Tables:
         return self._observer.query([body], may_be_stale=self._may_be_stale)[0]
 
     def _named(self, listing: Any) -> tuple[list[Any], bool]:
-        """The first rows of a listing whose names have the prefix, and whether there are more."""
+        """Return the first rows of `listing` whose names start with the prefix, and whether there are more."""
         prefix = self._prefix.rstrip(b"\0")
-        # A listing begins after a name. No name lies between this one and the prefix, because UTF-8 has no byte 255.
+        # A listing starts after a given name. No name sorts between this one and the prefix, because UTF-8 has no byte
+        # 255.
         after = prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
         rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
@@ -256,7 +262,7 @@ class _Tables:
         replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
         rows = []
         for (name, _, oldest, token, _, oldest_state, waiting), (found,) in zip(locks, replies, strict=True):
-            if not found or found[0][2] != token:  # the lock may have passed on meanwhile
+            if not found or found[0][2] != token:  # the lock may have a new holder by now
                 found = [(oldest, oldest_state, token, 0)]
             holders = [
                 who if state == "holding" else f"{who} ({state})".lstrip()
@@ -277,14 +283,14 @@ class _Tables:
             for name, keys, size, revision, *_ in maps
         ]
         return OverviewTable(
-            "Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "No map has a key.", has_more
+            "Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "There are no maps.", has_more
         )
 
     def _streams(self) -> OverviewTable:
         streams, has_more = self._named(Streams.listing)
         rows = [(_text(name), f"{version:,}", f"{position:,}") for name, version, position, *_ in streams]
         return OverviewTable(
-            "Streams", ("Name", ">Version", ">Position"), rows, "No stream has an event.", has_more
+            "Streams", ("Name", ">Version", ">Position"), rows, "There are no streams.", has_more
         )
 
     def _events(self) -> OverviewTable:
@@ -297,7 +303,10 @@ class _Tables:
         return OverviewTable("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)
 
     def _stuck_transactions(self) -> OverviewTable:
-        """Only old transactions count as stuck: under load, young ones with unfinished branches are normal."""
+        """
+        Return the table of stuck transactions. Recent ones are omitted, because unfinished branches are normal under
+        load.
+        """
         pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
         now_ms, _, _ = self._ask(Transactions.clock.encode())
         rows = [
@@ -315,7 +324,11 @@ class _Tables:
         return OverviewTable("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
 
     def _groups(self) -> OverviewTable:
-        """`api.recipes.prefixes.KeyPrefix` describes the keys. An election is among the locks."""
+        """
+        Return the table of groups, barriers and latches. Elections are listed with the locks instead.
+
+        See `api.recipes.prefixes.KeyPrefix` for the format of the keys.
+        """
         rows = []
         has_more = False
         for kind, meaning in _FOLDERS.items():

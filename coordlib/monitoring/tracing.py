@@ -1,4 +1,4 @@
-"""Spans for OpenTelemetry: one for each operation that runs within a span of the application."""
+"""OpenTelemetry tracing, with a span for each operation that runs inside one of the application's spans."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ __all__ = ["Spans"]
 
 
 class Spans:
-    """A `request.Instrument`. Spans have the name of the lock, map or stream, but never a key or a value."""
+    """
+    A `request.Instrument` that records an OpenTelemetry span for each operation.
+
+    Spans include the name of the lock, map or stream, but never keys or values.
+    """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None) -> None:
         self._tracer = trace.get_tracer("coordlib", tracer_provider=tracer_provider)

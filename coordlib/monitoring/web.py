@@ -1,10 +1,11 @@
 """
-The ASGI application of `Cluster.asgi`.
+The ASGI application returned by `Cluster.asgi`.
 
-The probes and the files of the page are public, and say nothing about the cluster's contents. All other paths need the
-token in the Authorization header. There is no cookie, so another site cannot send a request in the name of a user.
+The probes and the static files are public, and reveal nothing about the cluster's contents. All other paths require the
+token in the Authorization header. No cookies are used, so another site cannot send requests on a user's behalf.
 
-Each endpoint has its own few threads. So neither the application's endpoints nor many open pages can delay a probe.
+Each endpoint has its own small pool of threads, so that neither the application's endpoints nor many open status pages
+can delay a probe.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ __all__ = ["make_application"]
 
 Endpoint: TypeAlias = Callable[[Request], Awaitable[Response]]
 
-ANSWER_MS: Final = 2000  # the page waits so long for a member
-THREADS_MAX: Final = 4  # of each endpoint
-PREFIX_LENGTH_MAX: Final = 60  # characters; their bytes fit into a name
+ANSWER_MS: Final = 2000  # how long the page waits for a member
+THREADS_MAX: Final = 4  # per endpoint
+PREFIX_LENGTH_MAX: Final = 60  # characters, few enough that their bytes fit in a name
 _FILES: Final = {
     "/": ("index.html", "text/html"),
     "/colours.css": ("colours.css", "text/css"),
@@ -67,7 +68,7 @@ def make_application(
     token: str | None,
     read_only: bool,
 ) -> Starlette:
-    """See `Cluster.asgi`."""
+    """Build the ASGI application that serves the probes, the metrics and the status page. See `Cluster.asgi`."""
     if node.observer_settings is None or node.observer_settings.transport == "simulated":
         raise UsageError("a simulated cluster has no status page")
     if token is None:
@@ -78,7 +79,8 @@ def make_application(
         )
     if token in [secret.strip() for secret in node.observer_settings.secrets]:
         raise ConfigError(
-            "the HTTP token is the cluster's secret, which no browser may get: make another token"
+            "the HTTP token is the cluster's secret, which must never be sent to a browser: use a "
+            "different token"
         )
     site = _Site(node, stats, metrics, token, read_only)
     return Starlette(
@@ -116,7 +118,10 @@ def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
 
 
 def _observer(node: MonitoredNode) -> MonitoringClient:
-    """A component that is created when the page is first requested, and is closed with the node."""
+    """
+    Create the status page's monitoring client. It is a component, so it is created on first use and closed with the
+    node.
+    """
     timing = Timing(request_timeout_ms=ANSWER_MS)
     settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]
     return MonitoringClient(*(replace(one, name=f"page-{os.getpid()}", timing=timing) for one in settings))
@@ -138,7 +143,7 @@ class _Site:
         self._read_only = read_only
 
     async def livez(self, _: Request) -> Response:
-        # It must not depend on a quorum: a restart of the remaining members would only make an outage longer.
+        # This must not depend on a quorum, because restarting the remaining members would only prolong an outage.
         return _text(200, "ok") if self._node.is_alive() else _text(503, "the node has stopped")
 
     def readyz(self, _: Request) -> Response:
@@ -157,7 +162,7 @@ class _Site:
         return _text(200, "ok") if is_current else _text(503, "the member is catching up")
 
     def guarded(self, answer: Callable[[Request], Response]) -> Endpoint:
-        """Make an endpoint that needs the token. `answer` may block."""
+        """Wrap the blocking handler `answer` in an endpoint that checks the token and then runs it on a thread."""
         run = _in_thread(answer)
 
         async def endpoint(request: Request) -> Response:
@@ -210,6 +215,6 @@ class _Site:
 
 
 def _break_lock_gen(name: bytes, token: int) -> operations.OpGen[None]:
-    # The guard protects a new holder that got the lock while the person was deciding.
+    # The guard protects a new holder that acquired the lock while the operator was deciding.
     body = Locks.revoke.encode_guarded((name, token), name)
     commands.decode_reply((yield operations.Request(RequestKind.COMMAND, body, monotonic_ms() + ANSWER_MS)))

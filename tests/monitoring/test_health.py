@@ -25,7 +25,7 @@ WELL = {
         ({"applied_index": 1}, "a: 49,999 entries behind"),
         ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets others lead"),
         ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
-        ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk are free"),
+        ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk is free"),
         ({"quotas": {"maps_max": [95, 100], "counters_max": [80, 100]}}, "95 % of maps_max (100) are used"),
         ({"transactions": {"pending_oldest_ms": 61_000}}, "unfinished for 61 s"),
         ({"transactions": {"heuristics": 1}}, "ended by hand"),

@@ -35,7 +35,7 @@ def test_a_drift_bound_that_cannot_be_is_refused(bound: object) -> None:
     ("variables", "words"),
     [
         ({"COORDLIB_DATA_DIR": "data"}, "coordlib move"),
-        ({"COORDLIB_MEMBERS": f"a={ENDPOINT}"}, "only tells the endpoint of this member"),
+        ({"COORDLIB_MEMBERS": f"a={ENDPOINT}"}, "only sets the endpoint of this member"),
         ({"COORDLIB_NODE": "a/b"}, "node must be"),
         ({"COORDLIB_LOG": "redis://host"}, "log must look like"),
         ({"COORDLIB_SHARDS": "2"}, "shards"),

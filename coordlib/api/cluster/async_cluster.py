@@ -1,4 +1,4 @@
-"""`AsyncCluster`: `Cluster` for asyncio, with the same arguments. The operations are the same generators."""
+"""`AsyncCluster`, the asyncio version of `Cluster`. Both classes run the same operation generators."""
 
 from __future__ import annotations
 
@@ -55,13 +55,20 @@ T = TypeVar("T")
 
 class AsyncCluster(ClusterBase, AsyncBlock):
     """
-    A handle of a cluster, for asyncio. Takes the same arguments as `Cluster`.
+    A connection to a cluster, for use with asyncio. It takes the same arguments as `Cluster`.
+
+    For example, with an in-memory cluster::
+
+        async with coordlib.AsyncCluster.local() as cluster:
+            invoices = cluster.map("invoices")
+            async with cluster.lock("invoices") as grant:
+                await invoices.put("next", 1042, guard=grant)
 
     .. versionadded:: 0.1
     """
 
     async def start(self, *, wait: bool = True) -> None:
-        """See `Cluster.start`. Cancelled, the node is stopped again."""
+        """Start the cluster object, as `Cluster.start` does. If the call is cancelled, the node is stopped."""
         self._node.reopen()
         driver = self._node.launch()
         self._node.enter_loop()
@@ -80,7 +87,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         await asyncio.to_thread(self._node.registrar.host_services, wait=wait)
 
     async def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
-        """See `Cluster.close`."""
+        """Release all locks, and stop the cluster object. See `Cluster.close`."""
         await asyncio.shield(asyncio.to_thread(self._node.close, timeout))
 
     async def __aenter__(self) -> Self:
@@ -100,7 +107,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
-        """The lock `name`, for `async with`. See `Cluster.lock`. Callbacks run on another thread."""
+        """Return the lock `name`, for use with `async with`. Its callbacks run on another thread. See `Cluster.lock`."""
         spec = lock_spec(
             self._node,
             name,
@@ -113,24 +120,24 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return AsyncLock(spec)
 
     def try_lock(self, name: str, **options: Unpack[LockOptions]) -> AsyncTryLock:
-        """Return a context manager for `async with` that yields the grant, or None if busy. See `Cluster.try_lock`."""
+        """Return an async context manager that yields a grant, or None if the lock is busy. See `Cluster.try_lock`."""
         options["timeout"] = options.get("timeout") or 0
         return AsyncTryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
-        """The lock `name`, which the task that holds it may acquire again. For the options, see `lock`."""
+        """Return a reentrant lock, which the task that holds it may acquire again. See `Cluster.lock` for the arguments."""
         return AsyncRLock(lock_spec(self._node, name, **options))
 
     def rwlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRWLock:
-        """The lock `name`, for many readers or one writer. For the options, see `lock`."""
+        """Return a read-write lock, which admits either many readers or one writer. See `Cluster.lock` for the arguments."""
         return AsyncRWLock(lock_spec(self._node, name, **options))
 
     def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> AsyncLock:
-        """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
+        """Return a lock that acquires all the locks in `names` atomically. See `Cluster.multilock`."""
         return AsyncLock(multilock_spec(self._node, names, **options))
 
     def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> AsyncSemaphore:
-        """The lock `name`, for at most `permits` holders at once. For the options, see `lock`."""
+        """Return a semaphore that admits at most `permits` holders at a time. See `Cluster.semaphore`."""
         return AsyncSemaphore(lock_spec(self._node, name, permits, **options))
 
     @overload
@@ -160,7 +167,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         Decorate an `async def` to run only while holding a lock. See `Cluster.locked`.
 
         Raises:
-            FlavourError: When decorating a plain function: it would block the event loop.
+            FlavourError: The decorated function is not an `async def`, so it would block the event loop.
         """
         return locked(self._node, name, if_held, timeout, ttl, needs_async=True)
 
@@ -219,19 +226,19 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         consistency: str = "linearizable",
         resolve: str | None = None,
     ) -> AsyncMap[K, V] | AsyncEventualMap[K, V]:
-        """The replicated map `name`. See `Cluster.map`."""
+        """Return the replicated map `name`. See `Cluster.map` for the arguments."""
         if consistency == "eventual":
             return AsyncEventualMap(self._node, name, resolve, codec, value_type)
         kind = AsyncSequentialMap if is_sequential(consistency, resolve) else AsyncMap
         return kind(self._node, name, codec, value_type)
 
     def group(self, name: str) -> AsyncGroup:
-        """The group `name`. See `Cluster.group`."""
+        """Return the group `name`, which processes join to discover each other. See `Cluster.group`."""
         return AsyncGroup(self._node, name)
 
     @property
     def members(self) -> AsyncMembers:
-        """The members of the cluster: list, add, remove, replace and promote them."""
+        """The interface for listing, adding, removing, replacing and promoting the members of the cluster."""
         return AsyncMembers(self._node)
 
     def election(
@@ -242,7 +249,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncElection:
-        """A candidate of the election `name`. See `Cluster.election`."""
+        """Return a candidate for the election `name`. See `Cluster.election`."""
         return AsyncElection(self._node, name, payload, on_lost, on_suspended)
 
     def leader_only(self, name: str) -> LeaderOnly:
@@ -250,7 +257,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return LeaderOnly(self._node, name, is_async=True)
 
     async def once_per(self, name: str, seconds: float) -> bool:
-        """See `Cluster.once_per`."""
+        """Return True to one caller, and then False to all callers until `seconds` have passed. See `Cluster.once_per`."""
         return await shard_for(self._node, name).arun(once_per_gen(self._node, name, seconds))
 
     def barrier(
@@ -260,19 +267,19 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         action: Callable[[], object] | None = None,
         timeout: float | None = None,
     ) -> AsyncBarrier:
-        """The barrier `name`. See `Cluster.barrier`."""
+        """Return the barrier `name`, which opens when `parties` callers are waiting. See `Cluster.barrier`."""
         return AsyncBarrier(self._node, name, parties, action, timeout)
 
     def latch(self, name: str, count: int) -> AsyncLatch:
-        """The latch `name`. See `Cluster.latch`."""
+        """Return the latch `name`, which opens after `count` calls of `count_down()`. See `Cluster.latch`."""
         return AsyncLatch(self._node, name, count)
 
     def counter(self, name: str) -> AsyncCounter:
-        """The replicated counter `name`. It begins at 0."""
+        """Return the replicated counter `name`, which starts at 0. See `Cluster.counter`."""
         return AsyncCounter(self._node, name)
 
     def stream(self, name: str) -> AsyncStream:
-        """The event stream `name`. See `Cluster.stream`."""
+        """Return the event stream `name`. See `Cluster.stream`."""
         return AsyncStream(self._node, name)
 
     def events(
@@ -284,23 +291,23 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         types: Sequence[Any] = (),
         category: str | None = None,
     ) -> AsyncIterator[Event]:
-        """The events that were appended so far, for `async for`. See `Cluster.events`."""
+        """Return an async iterator over the existing events of all streams. See `Cluster.events`."""
         return ReadingAll(self._node, category, after, backward, limit, types).iterate_async(self._node)
 
     def subscribe(
         self, *, after: int | None = None, types: Sequence[Any] = (), category: str | None = None
     ) -> AsyncSubscription:
-        """The events of all streams, for `async for`. See `Cluster.subscribe`."""
+        """Subscribe to the events of all streams. Iterate over the result with `async for`. See `Cluster.subscribe`."""
         return AsyncSubscription(self._node, after, types, category)
 
     async def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
-        """See `Cluster.keep_events`."""
+        """Set the retention policy for the events of all streams. See `Cluster.keep_events`."""
         await self._node.arun(keep_events_gen(self._node, count, seconds))
 
     def aggregates(
         self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000
     ) -> AsyncAggregates[A]:
-        """The aggregates of a class. See `Cluster.aggregates`."""
+        """Return the repository that loads and saves aggregates of class `kind`. See `Cluster.aggregates`."""
         return AsyncAggregates(self._node, kind, snapshot_every, cache_size)
 
     def consumer_group(
@@ -313,7 +320,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         attempts: int = 10,
         retry_delay: float = 0.1,
     ) -> AsyncConsumerGroup:
-        """See `Cluster.consumer_group`. The functions may be `async def`."""
+        """Return the consumer group `name`, whose handlers may be coroutine functions. See `Cluster.consumer_group`."""
         return AsyncConsumerGroup(self._node, name, handlers, category, after, attempts, retry_delay)
 
     def projection(
@@ -325,23 +332,28 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         on_live: Callable[..., object] | None = None,
         timeout: float = 5.0,
     ) -> AsyncProjection:
-        """See `Cluster.projection`. All functions are plain ones, and run on a thread. A map is a `Map` there."""
+        """
+        Return a projection, which keeps a view up to date with the events of all streams. See `Cluster.projection`.
+
+        The handlers and callbacks must be plain functions, and run on a thread. If `into` is a map, they receive it as
+        a blocking `Map`.
+        """
         return AsyncProjection(self._node, name, handlers, into, on_live, timeout)
 
     def ids(self, name: str = "default", *, layout: Layout | None = None, window: float = 60.0) -> AsyncIds:
-        """The generator of ids of this name, for tasks. See `Cluster.ids`."""
+        """Return the id generator `name`. See `Cluster.ids`."""
         return self._node.persistent_component(Generators).get(AsyncIds, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> AsyncBatch:
-        """Begin a conditional batch. See `Cluster.compare`."""
+        """Begin a conditional batch of writes. See `Cluster.compare`."""
         return AsyncBatch(self._node, conditions)
 
     def transaction(self, **options: Unpack[TransactionOptions]) -> AsyncTransaction:
-        """A transaction for `async with`. See `Cluster.transaction`."""
+        """Return a transaction for use with `async with`. See `Cluster.transaction`."""
         return new_transaction(AsyncTransaction, self._node, Options.of(**options))
 
     def current_transaction(self) -> AsyncTransaction:
-        """See `Cluster.current_transaction`."""
+        """Return the transaction that the calling task is in. See `Cluster.current_transaction`."""
         return current_transaction(AsyncTransaction, self._node)
 
     @overload
@@ -359,13 +371,13 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         Decorate an `async def` to run in a transaction. See `Cluster.transactional`.
 
         Raises:
-            FlavourError: When decorating a plain function or a generator.
+            FlavourError: The decorated function is a plain function or a generator.
         """
         decorate = Transactional(self._node, retries, Options.of(**options), is_async=True)
         return decorate if function is None else decorate(function)
 
     async def resource(self, resource: R) -> R:
-        """See `Cluster.resource`."""
+        """Register a database for use in transactions, and return it. See `Cluster.resource`."""
         return await asyncio.to_thread(self._register, resource)
 
     @overload
@@ -375,37 +387,42 @@ class AsyncCluster(ClusterBase, AsyncBlock):
     def service(self, service: Callable[..., T], /, *, name: str | None = None) -> T: ...
 
     def service(self, service: Any, /, *, name: str | None = None) -> Any:
-        """See `Cluster.service`."""
+        """Return a proxy for calling a service. See `Cluster.service`."""
         return service_for(partial(AsyncService, self._node), service, name)
 
     def participant(
         self, name: str, *, directory: str | os.PathLike[str] | None = None
     ) -> Callable[[R2], R2]:
         """
-        See `Cluster.participant`. Methods that are `async def` run in the event loop that uses this handle, the others on
-        threads.
+        Declare a service, as `Cluster.participant` does.
 
-        Declare services before `host_services`. A later declaration blocks the event loop for one round trip.
+        Its `async def` methods run in the event loop that uses this cluster object, and its other methods run on
+        threads. Declare services before calling `host_services`, because a later declaration blocks the event loop for
+        one round trip.
 
         Raises:
-            FlavourError: One of prepare, restore, commit and abort is an `async def`.
+            FlavourError: `prepare`, `restore`, `commit` or `abort` is an `async def`.
         """
         return self._participant(name, directory, is_async=True)
 
     async def export_transaction(self, name: str) -> ExportedCall:
-        """See `Cluster.export_transaction`."""
+        """Extend the current transaction to one request to another application. See `Cluster.export_transaction`."""
         return await self._node.arun(export_gen(current_scope(self._node), name))
 
     async def join_transaction(self, header: str, name: str) -> AsyncCalleeTransaction:
-        """See `Cluster.join_transaction`."""
+        """Join the transaction whose `header` arrived with a request. See `Cluster.join_transaction`."""
         return await self._node.arun(join_gen(AsyncCalleeTransaction, self._node, header, name))
 
     async def outcome(self, gtid: bytes) -> str:
-        """See `Cluster.outcome`."""
+        """Return the outcome of the transaction `gtid`. See `Cluster.outcome`."""
         return await self._node.arun(outcome_gen(self._node, gtid))
 
     async def transfer_leadership(self, to: str | None = None) -> str:
-        """See `Cluster.transfer_leadership`. Cancelled, the transfer may still happen."""
+        """
+        Transfer leadership to another member, and return its name. See `Cluster.transfer_leadership`.
+
+        If the call is cancelled, the transfer may still happen.
+        """
         return await self._node.arun(transfer_gen(self._node, to))
 
     async def limit_history(self, size_bytes: int) -> None:
@@ -413,11 +430,14 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         await self._node.arun(limit_history_gen(self._node, size_bytes))
 
     async def backup(self, path: str | os.PathLike[str]) -> int:
-        """See `Cluster.backup`. Cancelled, it leaves no unfinished file."""
+        """
+        Back up the cluster to a file, as `Cluster.backup` does. If the call is cancelled, no partial file is left
+        behind.
+        """
         return await self._node.arun(backup_gen(self._node, path))
 
     async def stats(self) -> dict[str, Any]:
-        """See `Cluster.stats`."""
+        """Return statistics about this host's member and this client. See `Cluster.stats`."""
         return await asyncio.to_thread(self._stats)
 
 

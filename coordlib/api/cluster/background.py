@@ -27,7 +27,7 @@ class BackgroundWork:
         self._paused: dict[Background, bool] = {}  # an ordered set
 
     def pause_all(self) -> None:
-        """Mark all work as paused, because the driver that it ran on is gone."""
+        """Mark all background work as paused, because the driver that it ran on has stopped."""
         self._paused = dict.fromkeys(list(self._work), True)
 
     def resume(self, *, in_loop: bool) -> None:

@@ -1,7 +1,7 @@
 """
-What `Cluster` and `AsyncCluster` share: the constructors, registrations, and monitoring.
+The base class of `Cluster` and `AsyncCluster`, with their constructors, registrations and monitoring.
 
-Monitoring needs extras, and clients do not need the code of a member, so these two are imported where they are used.
+Monitoring needs optional dependencies, and clients do not need the code of a member, so both are imported lazily.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ R2 = TypeVar("R2")
 
 
 class ClusterBase:
-    """What `Cluster` and `AsyncCluster` share."""
+    """The constructors and monitoring methods that `Cluster` and `AsyncCluster` have in common."""
 
     _node: ClusterNode
 
@@ -81,42 +81,50 @@ class ClusterBase:
         start_timeout: float = 30.0,
     ) -> None:
         """
-        Describe the member of this host, and a handle that uses the cluster. Nothing is started: no thread, no socket, no file.
+        Configure this host's member, and create a cluster object that uses it. No thread, socket or file is opened yet.
 
         Args:
-            name: The cluster's name; the same for all members and clients.
-            node: This member's name in `members`. A name belongs to a disk: only `Members.replace` gives it to another.
-            members: Name and endpoint of every member, including this one. For a new cluster, the names are the same on every
-                member. Later this only says where to look: this member and one that runs are enough.
-            log: Let etcd keep the log: "etcd://10.0.0.1:2379,10.0.0.2:2379". Then each host has a member without a
-                `data_dir`, `node` and `members` are optional, etcd confirms all reads, and there are no event streams.
-            secret: From `coordlib keys new`, the same everywhere. While it is being changed: a list, the newest first.
-            data_dir: A directory on a local disk that no other node uses. All processes of this host that name it share
-                this member: the first one starts it, and it stops with the last one.
-            bind: Where to listen, if that differs from this member's endpoint (behind NAT): "tcp://0.0.0.0:7400".
-            isolation: "process", the default, runs the member in a process of its own. "thread" is for programs that cannot
-                start one: the member shares the interpreter lock with the first process that needs it. A member without
-                files, or with another transport than "zmq", always runs on a thread.
-            shards: For more writes than one leader can order. Each shard has its own process and its own port: 7400, 7401
-                and so on. The number is the same on all members, and never changes. See docs/operate/shards.md.
-            bootstrap: Form a new cluster as soon as a quorum of empty members is connected, not only when all are.
-                Several members may have it, and form one cluster. Use it only for a new cluster, never to replace lost
-                directories of an old one: the missing members must be empty, too.
-            reads: With "lease" the leader alone answers linearizable reads while its lease lasts. This needs clocks whose
-                rates differ by less than `drift_bound`. With "quorum" it asks a majority for each batch of reads, and
-                needs no clocks.
-            priority: 0 to 100. The healthy member with the highest one leads. With 0, a member leads only while no other
-                one can.
-            session_ttl: Locks and ephemeral keys of a process that crashed or was cut off are free after so many seconds.
-            request_timeout: So many seconds a call waits for the cluster, for example while there is no leader.
-            start_timeout: So many seconds `start()` waits for a leader.
-            heartbeat, election_timeout: In seconds. How soon members notice that their leader is gone.
+            name: The name of the cluster, which must be the same for all members and clients.
+            node: This member's name in `members`. A name is tied to one disk, and only `Members.replace` can reassign
+                it.
+            members: The name and endpoint of every member, including this one. In a new cluster, all members must list
+                the same names. After that, the setting is only used to find the cluster, so this member and one running
+                member are enough.
+            log: An etcd cluster to store the log in, such as "etcd://10.0.0.1:2379,10.0.0.2:2379". Each host then has a
+                member without a `data_dir`, `node` and `members` are optional, etcd confirms all reads, and event
+                streams are not available.
+            secret: The cluster secret from `coordlib keys new`, which must be the same everywhere. While you are
+                rotating it, pass a list with the newest secret first.
+            data_dir: A directory on a local disk that no other node uses. All processes on this host that use the same
+                directory share one member, which starts with the first process and stops with the last.
+            bind: The address to listen on, such as "tcp://0.0.0.0:7400", if it differs from this member's endpoint (for
+                example behind NAT).
+            isolation: With "process", the default, the member runs in a separate process. Use "thread" in programs that
+                cannot start processes. The member then shares the interpreter lock with the first process that needs
+                it. A member without files, or with a transport other than "zmq", always runs on a thread.
+            shards: The number of shards, for workloads with more writes than one leader can handle. Each shard has its
+                own process and port (7400, 7401 and so on). The number must be the same on all members, and cannot be
+                changed later. See docs/operate/shards.md.
+            bootstrap: Form a new cluster as soon as a quorum of empty members is connected, instead of waiting for all
+                of them. It is safe to set this on several members. Use it only for a new cluster, and never to replace
+                lost directories of an existing one, because the absent members must be empty too.
+            reads: With "lease", the leader answers linearizable reads on its own while its lease is valid, which
+                requires clock rates to differ by less than `drift_bound`. With "quorum", it confirms each batch of
+                reads with a majority, and does not depend on clocks.
+            priority: A number from 0 to 100. The healthy member with the highest priority becomes the leader. A member
+                with priority 0 leads only while no other member can.
+            session_ttl: The number of seconds after which a crashed or disconnected process loses its locks and
+                ephemeral keys.
+            request_timeout: The number of seconds that a call waits for the cluster, for example while there is no
+                leader.
+            start_timeout: The number of seconds that `start()` waits for a leader.
+            heartbeat, election_timeout: Times in seconds that determine how quickly members detect a failed leader.
 
         Raises:
-            ConfigError: A setting is wrong or contradicts another.
+            ConfigError: A setting is invalid or conflicts with another setting.
         """
         if isolation not in (None, "thread", "process"):
-            raise ConfigError(f"isolation is 'process' or 'thread'; got {isolation!r}")
+            raise ConfigError(f"isolation must be 'process' or 'thread'; got {isolation!r}")
         system.check_member_is_supported()
         name, node = plain_name(name), plain_name(node)
         if isinstance(members, Mapping):
@@ -154,22 +162,27 @@ class ClusterBase:
     @classmethod
     def from_env(cls, environment: Mapping[str, str] | None = None) -> Self:
         """
-        A member as described by COORDLIB_CLUSTER, _NODE, _MEMBERS, _SECRET, _DATA_DIR and so on.
+        Create a cluster object with a member, configured from environment variables.
 
-        For development and tests, COORDLIB_LOCAL_DIR replaces them: all processes that name this directory share a cluster.
+        The variables are COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS, COORDLIB_SECRET, COORDLIB_DATA_DIR and so
+        on. For development and tests, set COORDLIB_LOCAL_DIR instead. All processes that use the same directory then
+        share a cluster.
 
         Raises:
-            ConfigError: A variable is missing, unknown or wrong.
+            ConfigError: A variable is missing, unknown or invalid.
         """
         return cls(**load_member({}, environment=environment))
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Self:
         """
-        A member as described by a TOML file whose keys are this class's arguments. COORDLIB_* variables add what it lacks.
+        Create a cluster object with a member, configured from a TOML file.
+
+        The keys of the file are the arguments of the constructor. Missing settings are read from the COORDLIB_*
+        variables.
 
         Raises:
-            ConfigError: It cannot be read, or a key is missing, unknown or wrong.
+            ConfigError: The file cannot be read, or a key is missing, unknown or invalid.
         """
         return cls(**load_member({}, path))
 
@@ -190,22 +203,26 @@ class ClusterBase:
         name: str = "",
     ) -> Self:
         """
-        A client, without a vote and a disk: for hosts that have no member. Nothing is started.
+        Create a cluster object that is only a client, for a host that has no member. It is not started yet.
 
-        A setting that is not given comes from its COORDLIB_* variable, or else has the same default as for members.
-        With COORDLIB_LOCAL_DIR there is no other host, so the handle keeps the member running, as one of `from_env` does.
+        A client does not vote and needs no disk. Settings that you omit are read from their COORDLIB_* variables, or
+        else have the same defaults as for members. If COORDLIB_LOCAL_DIR is set, there is no other host, so the cluster
+        object keeps the member running, as with `from_env`.
 
         Args:
-            endpoints: Of some members ("tcp://10.0.0.1:7400,tcp://10.0.0.2:7400"). They tell it the others. By default
-                COORDLIB_ENDPOINTS, or those in COORDLIB_MEMBERS.
-            secret: A client key from `coordlib keys client`, or the cluster secret. While the secret is being changed: a
-                list, the newest first. An operation that the key does not allow raises PermissionDenied.
-            heartbeat, election_timeout: Those of the members. `session_ttl` must outlast an election.
-            start_timeout: By default 10 seconds.
-            name: For `coordlib status` and the owners of locks; by default made from the process id.
+            endpoints: The endpoints of one or more members, such as "tcp://10.0.0.1:7400,tcp://10.0.0.2:7400". The
+                client discovers the other members from them. The default is COORDLIB_ENDPOINTS, or else the endpoints
+                in COORDLIB_MEMBERS.
+            secret: A client key from `coordlib keys client`, or the cluster secret. While you are rotating the secret,
+                pass a list with the newest first. An operation that the key does not permit raises `PermissionDenied`.
+            heartbeat, election_timeout: The values that the members use. `session_ttl` must be long enough to outlast
+                an election.
+            start_timeout: The number of seconds that `start()` waits, 10 by default.
+            name: The name of this client in `coordlib status` and as a lock owner. By default it is derived from the
+                process id.
 
         Raises:
-            ConfigError: A setting is missing or wrong, or a COORDLIB_* variable is unknown.
+            ConfigError: A setting is missing or invalid, or a COORDLIB_* variable is unknown.
         """
         cluster, name = plain_name(cluster), plain_name(name)
         arguments = dict(locals())
@@ -223,12 +240,14 @@ class ClusterBase:
     @classmethod
     def local(cls, *, shards: int = 1) -> Self:
         """
-        A cluster with one member in this process, without configuration and files: for a laptop and for unit tests.
+        Create a single-member cluster inside this process, for development and unit tests.
 
-        It runs the server and the client of production, with storage and transport in memory. Its data outlives `close()`.
+        It needs no configuration or files, and runs the same server and client as in production, but with in-memory
+        storage and transport. Its data survives `close()`.
 
         Args:
-            shards: Give 2 to find the calls that a cluster with shards refuses. The shards run on threads.
+            shards: The number of shards, which run on threads. Pass 2 to find calls that a sharded cluster would
+                refuse.
         """
         settings = MemberSettings(
             cluster="local",
@@ -248,8 +267,8 @@ class ClusterBase:
     def _register(self, resource: R) -> R:
         if not all(hasattr(resource, name) for name in ("name", "tag", "prepared", "finish")):
             raise UsageError(
-                f"a {type(resource).__name__} is no resource: give one of coordlib.txn.resources, for example "
-                "PostgreSQL(name, conninfo)"
+                f"a {type(resource).__name__} is not a resource: use a class from coordlib.txn.resources, "
+                "for example PostgreSQL(name, conninfo)"
             )
 
         def register() -> None:
@@ -263,25 +282,30 @@ class ClusterBase:
         return resource
 
     def _find_transaction(self) -> AutoEnlister | None:
-        """Return the caller's transaction, for a resource that takes part automatically."""
+        """Return the caller's current transaction, for resources that enlist automatically."""
         return AutoEnlister.find(self._node)
 
     def is_ready(self) -> bool:
         """
-        Whether this process has contact to a cluster with a leader. For the probes of a load balancer: neither waits nor
-        raises. Starts the handle if necessary.
+        Return True if this process is connected to a cluster that has a leader.
+
+        This method never blocks or raises, so it is suitable for readiness probes. It starts the cluster object if
+        necessary.
         """
         return self._node.is_ready()
 
     def asgi(self, *, token: str | None = None, read_only: bool = True) -> ASGIApp:
         """
-        An ASGI application with /livez, /readyz, /metrics and a status page. Mount it in your own application.
+        Return an ASGI application that serves /livez, /readyz, /metrics and a status page, to mount in your own
+        application.
 
-        From now on, this handle measures its operations. Nothing is started. See docs/operate/monitoring.md.
+        The cluster object begins to collect metrics for its operations, but is not started. See
+        docs/operate/monitoring.md.
 
         Args:
-            token: The page and /metrics ask for it. By default COORDLIB_HTTP_TOKEN. Without one, only the probes work.
-            read_only: False lets the users of the page break locks.
+            token: The token required for the status page and /metrics. It defaults to COORDLIB_HTTP_TOKEN. Without a
+                token, only the probes are available.
+            read_only: If False, users of the status page can break locks.
 
         Raises:
             ConfigError: The token is too short, or `coordlib[http]` is not installed.
@@ -293,9 +317,9 @@ class ClusterBase:
 
     def metrics(self) -> Collector:
         """
-        The collector behind /metrics, for an application with its own Prometheus registry.
+        Return the Prometheus collector that /metrics uses, for applications that have their own registry.
 
-        From now on, this handle measures its operations. Nothing is started.
+        The cluster object begins to collect metrics for its operations, but is not started.
 
         Raises:
             ConfigError: `coordlib[http]` is not installed.
@@ -307,10 +331,10 @@ class ClusterBase:
 
     def trace(self, *, tracer_provider: TracerProvider | None = None) -> None:
         """
-        From now on, make an OpenTelemetry span for each operation that runs within a span of the application.
+        Enable OpenTelemetry tracing. Each operation that runs inside one of the application's spans gets its own span.
 
         Args:
-            tracer_provider: By default the global one.
+            tracer_provider: The provider to use instead of the global one.
 
         Raises:
             ConfigError: `coordlib[opentelemetry]` is not installed.
@@ -354,7 +378,7 @@ def _start_recovery(node: ClusterNode) -> None:
 
 
 def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:
-    """Create the node of a client. It talks to shard 0, unless the settings name one shard."""
+    """Create the node for a client. It connects to shard 0, unless the settings select a specific shard."""
     learnt = Learnt({})
 
     def make_driver(is_inherited: bool) -> NodeDriver:
@@ -382,7 +406,7 @@ def _member_node(
     name: str,
     journal_directory: str | None,
 ) -> ClusterNode:
-    """The node for one shard of a handle that has a member. That of shard 0 has the others."""
+    """Create the node for shard `index` of a cluster object that has a member. The node for shard 0 owns the other nodes."""
     if member.log and count > 1:
         raise ConfigError("a member with its log in etcd has no shards: remove that setting")
     settings = member.for_shard(index, count)
@@ -392,7 +416,7 @@ def _member_node(
         settings, in_thread=isolation == "thread" or not settings.local_socket
     )
     learnt = Learnt(dict(settings.members))
-    last: list[Supervisor] = []  # that of the last driver, which may be the parent's
+    last: list[Supervisor] = []  # the latest driver's supervisor, possibly from the parent process
 
     def make_driver(is_inherited: bool) -> NodeDriver:
         current = settings.with_directory()
@@ -414,12 +438,16 @@ def _member_node(
         shard_count=1 if index else count,
         make_shard=lambda index, count: _member_node(member, index, count, isolation, name, ""),
     )
-    node.shards  # noqa: B018  # raises if their ports do not fit
+    node.shards  # noqa: B018  # raises if the shards' ports are out of range
     return node
 
 
 def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[..., Supervisor]:
-    """Imports now what the supervisor's thread needs. A member in its own process needs none of its code here."""
+    """
+    Return a factory for the member's supervisor, and import the modules that the supervisor's thread will need.
+
+    The server code is not imported if the member runs in a separate process and keeps its own log.
+    """
     with fork.importing:
         if settings.directory is None:
             from coordlib.node.process.memory_supervisor import MemoryDisk, MemorySupervisor
@@ -440,7 +468,8 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
 
 
 def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> None:
-    # Only for the errors. The start derives the keys again: a handle that never starts must not keep them.
+    # This only validates the settings. The keys are derived again at start-up, so that a cluster object that is never
+    # started does not keep them in memory.
     is_client = isinstance(settings, ClientSettings)
     ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=is_client).wipe()
     find_transport(settings.transport)

@@ -1,6 +1,7 @@
 """
-`Cluster`, the handle of an application for threads. `async_cluster` has the handle for tasks, `base` the constructors
-of both, and `node` the client behind them.
+`Cluster`, the entry point of the blocking API.
+
+`async_cluster` has the asyncio version, `base` has the constructors of both, and `node` has the client that they use.
 """
 
 from __future__ import annotations
@@ -65,28 +66,41 @@ T = TypeVar("T")
 
 class Cluster(ClusterBase):
     """
-    A handle of a cluster, for threads. It is a client, and keeps the member of its host running, unless `connect` has made
-    it. Thread-safe.
+    A connection to a cluster, which provides locks, maps, transactions and the other features of coordlib.
+
+    For example, with an in-memory cluster::
+
+        with coordlib.Cluster.local() as cluster:
+            invoices = cluster.map("invoices")
+            with cluster.lock("invoices") as grant:
+                invoices.put("next", 1042, guard=grant)
+
+    In production, create it with the constructor, `from_env` or `from_file`, and it also keeps this host's member
+    running. Use `connect` on hosts that have no member. Create one cluster object per process and share it, because it
+    is thread-safe. For asyncio, use `AsyncCluster`.
 
     .. versionadded:: 0.1
     """
 
     def start(self, *, wait: bool = True) -> None:
         """
-        Start the handle, and return when it has a session. If it runs already, do nothing.
+        Start the cluster object, and wait until it has a session. Do nothing if it is already running.
 
-        The first use of a handle starts it, too. But a member should run even while its application is idle: the others
-        may need it for a quorum. Using a closed handle does not restart it, but `start()` does. Starting never makes a
-        process host services: see `host_services`.
+        A cluster object also starts automatically on first use. Call this method anyway if the host has a member,
+        because the other members may need it for a quorum while your application is idle. Only `start()` restarts a
+        cluster object that has been closed. It does not start hosting services: see `host_services`.
 
-        The first handle of a host also waits for the member, and raises if that cannot start. Later ones need only some member.
+        The first cluster object on a host also waits for the host's member, and raises an error if that member cannot
+        start. Later ones only need to reach any member.
 
         Args:
-            wait: False: return at once, and try to reach the cluster in the background, for as long as it takes.
+            wait: If False, return immediately, and keep trying to reach the cluster in the background.
 
         Raises:
-            StartError: It took longer than `start_timeout`. The message says why. The node is stopped again.
-            ClusterClosed: It was closed meanwhile, or a SIGINT or SIGTERM asked the application to end.
+            StartError: Starting took longer than `start_timeout`. The message explains why, and the node has been
+                stopped.
+            ClusterClosed: The cluster object was closed while it was starting, or the process received SIGINT or
+                SIGTERM.
             StorageCorrupt, StorageFailed: The disk cannot be used.
         """
         self._node.reopen()
@@ -130,21 +144,21 @@ class Cluster(ClusterBase):
 
     def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
         """
-        Release all locks, and stop the handle. Idempotent. If it is interrupted, call it again.
+        Release all locks, and stop the cluster object.
 
-        First, hosted services finish the calls and transactions that they have begun. New ones go to other processes.
+        Hosted services first finish their calls and transactions in progress, while new ones go to other processes. The
+        last cluster object on a host also waits until the host's member has handed over its leadership and stopped.
 
-        The last handle of a host also waits until the member has handed over its leadership and has stopped.
-
-        A signal handler may call it at every moment, also while the cluster starts.
+        It is safe to call this method more than once, and you should call it again if it is interrupted. A signal
+        handler may call it at any time, even while the cluster is starting.
 
         Args:
-            timeout: Seconds for the services and the session. Then the handle stops in any case. By default 25 for the
-                services, and 5 for the session. None: no limit.
-                If the member or the node thread hangs, up to 13 seconds come on top.
+            timeout: The number of seconds to wait for the services to finish and the session to close, or None for no
+                limit. The cluster object then stops regardless. By default the services get 25 seconds and the session
+                gets 5. If the member or the node thread hangs, closing can take up to 13 seconds longer.
 
         Raises:
-            ConfigError: The timeout is no number of seconds. Nothing was closed.
+            ConfigError: `timeout` is not a valid number of seconds. Nothing was closed.
         """
         self._node.close(timeout)
 
@@ -222,19 +236,27 @@ class Cluster(ClusterBase):
         return TryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:
-        """The lock `name`, which the thread that holds it may acquire again. For the options, see `lock`."""
+        """Return a reentrant lock, which the thread that holds it may acquire again. See `lock` for the arguments."""
         return RLock(lock_spec(self._node, name, **options))
 
     def rwlock(self, name: str, **options: Unpack[LockOptions]) -> RWLock:
-        """The lock `name`, for many readers or one writer. For the options, see `lock`."""
+        """Return a read-write lock, which admits either many readers or one writer. See `lock` for the arguments."""
         return RWLock(lock_spec(self._node, name, **options))
 
     def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> Lock:
-        """Up to 256 locks as one: all or none, with one token. Their order does not matter. For the options, see `lock`."""
+        """
+        Return a lock that acquires all the locks in `names` atomically, with a single fencing token.
+
+        There may be up to 256 names, in any order. See `lock` for the options.
+        """
         return Lock(multilock_spec(self._node, names, **options))
 
     def semaphore(self, name: str, permits: int = 1, **options: Unpack[LockOptions]) -> Semaphore:
-        """The lock `name`, for at most `permits` (1 to 2**32 - 1) holders at once. For the name and options, see `lock`."""
+        """
+        Return a semaphore that admits at most `permits` holders at a time.
+
+        `permits` ranges from 1 to 2**32 - 1. See `lock` for the other arguments.
+        """
         return Semaphore(lock_spec(self._node, name, permits, **options))
 
     @overload
@@ -332,18 +354,20 @@ class Cluster(ClusterBase):
         resolve: str | None = None,
     ) -> Map[K, V] | EventualMap[K, V]:
         """
-        Return the replicated map `name` (at most 255 bytes). Maps need not be created, and this call sends nothing.
+        Return the replicated map `name` (at most 255 bytes). Maps do not have to be created first, so this call sends
+        nothing.
 
         Args:
-            value_type: The type of the values: a dataclass, a pydantic model, a msgspec struct, or a type such as `list[str]`.
-                A value of another type is refused. A stored value that does not fit raises ValueUnreadable. For type checkers
-                this is a `Map[Any, Order]`. Annotate it as `Map[str, Order]` to have the keys checked, too.
-            codec: Converts the values, instead of a `value_type`.
-            consistency: Of reads. "linearizable": they ask the leader, and show every write that has ended. "sequential": they
-                ask nobody, and may be a little older. See `SequentialMap`. "eventual": neither reads nor writes ask anybody, so
-                they need no quorum. See `EventualMap`.
-            resolve: With "eventual": what happens if two processes write a key at the same time. "last-writer-wins" (default),
-                "keep-all", "counter", "set", "max" or "min": see docs/guide/consistency.md.
+            value_type: The type of the values: a dataclass, a pydantic model, a msgspec struct, or a type such as
+                `list[str]`. Writing a value of another type is refused, and reading one raises `ValueUnreadable`. With
+                `value_type=Order`, type checkers infer `Map[Any, Order]`. Annotate the map as `Map[str, Order]` to have
+                the keys checked too.
+            codec: An object that encodes and decodes the values, as an alternative to `value_type`.
+            consistency: With "linearizable", reads go to the leader and reflect every completed write. With
+                "sequential", reads are served locally and may be slightly out of date (see `SequentialMap`). With
+                "eventual", both reads and writes are local, so they work without a quorum (see `EventualMap`).
+            resolve: How an eventual map resolves concurrent writes to the same key: "last-writer-wins" (the default),
+                "keep-all", "counter", "set", "max" or "min". See docs/guide/consistency.md.
         """
         if consistency == "eventual":
             return EventualMap(self._node, name, resolve, codec, value_type)
@@ -351,12 +375,12 @@ class Cluster(ClusterBase):
         return kind(self._node, name, codec, value_type)
 
     def group(self, name: str) -> Group:
-        """Return the group `name` (at most 255 bytes), which processes join to see each other and to divide up keys."""
+        """Return the group `name` (at most 255 bytes), which processes join to discover each other and divide up keys."""
         return Group(self._node, name)
 
     @property
     def members(self) -> Members:
-        """The members of the cluster: list, add, remove, replace and promote them."""
+        """The interface for listing, adding, removing, replacing and promoting the members of the cluster."""
         return Members(self._node)
 
     def election(
@@ -370,7 +394,8 @@ class Cluster(ClusterBase):
         """
         Return a candidate for the election `name` (at most 237 bytes).
 
-        While it leads, every process can read its `payload` (at most 1 MiB). The callbacks are the same as for `lock`.
+        While the candidate is the leader, every process can read its `payload` (at most 1 MiB). The callbacks are the
+        same as for `lock`.
         """
         return Election(self._node, name, payload, on_lost, on_suspended)
 
@@ -378,18 +403,19 @@ class Cluster(ClusterBase):
         """
         Decorate a function, `def` or `async def`, to run only in the leader of the election `name` (at most 237 bytes).
 
-        In other processes a call returns None. If nobody leads, the caller's process becomes the leader, and stays it. Each
-        call asks the cluster first, and may raise NoQuorum. A later loss of the leadership does not stop the function, but its
-        transactions no longer commit.
+        In other processes, calling the function returns None. If there is no leader, the calling process becomes the
+        leader and keeps that role. Each call checks with the cluster first, and may raise `NoQuorum`. Losing the
+        leadership does not interrupt a running function, but its transactions can no longer commit.
         """
         return LeaderOnly(self._node, name, is_async=False)
 
     def once_per(self, name: str, seconds: float) -> bool:
         """
-        True for one caller, and then False for all callers for so many seconds: `if cluster.once_per("report", 3600)`.
+        Return True to one caller, and then False to all callers until `seconds` have passed.
 
-        The name has at most 255 bytes. The period is a ttl: see `Map.put`.
-        It is used up even if the winner crashes, and perhaps after a CommitTimeout.
+        For example, `if cluster.once_per("report", 3600)` guards an hourly job. The name may have at most 255 bytes.
+        The period is measured like the `ttl` of `Map.put`. It is used up even if the process that got True crashes, and
+        may be used up by a call that raises `CommitTimeout`.
         """
         return shard_for(self._node, name).run(once_per_gen(self._node, name, seconds))
 
@@ -413,9 +439,9 @@ class Cluster(ClusterBase):
 
     def stream(self, name: str) -> Stream:
         """
-        Return the event stream `name` (at most 255 bytes), such as "order-17". Streams need not be created.
+        Return the event stream `name` (at most 255 bytes), such as "order-17". Streams do not have to be created first.
 
-        What comes before the first "-" is the stream's category: see `subscribe`.
+        The part of the name before the first "-" is the stream's category: see `subscribe`.
         """
         return Stream(self._node, name)
 
@@ -429,10 +455,11 @@ class Cluster(ClusterBase):
         category: str | None = None,
     ) -> Iterator[Event]:
         """
-        The events of all streams, or of a category, up to the newest one at the beginning. It takes no part in transactions.
+        Iterate over the events of all streams, or of one category, that exist when the iteration starts.
 
-        The arguments are those of `Stream.read` and `subscribe`; `after` is a position. Raises as a subscription does, but
-        without `after` it has the events that are kept.
+        The arguments are the same as for `Stream.read` and `subscribe`, and `after` is a position. The read is not part
+        of any transaction. It raises the same errors as a subscription, except that without `after` it starts at the
+        oldest retained event.
         """
         return ReadingAll(self._node, category, after, backward, limit, types).iterate(self._node)
 
@@ -440,12 +467,17 @@ class Cluster(ClusterBase):
         self, *, after: int | None = None, types: Sequence[Any] = (), category: str | None = None
     ) -> Subscription:
         """
-        The events of all streams, in the order in which they were appended: `for event in cluster.subscribe(after=0)`.
+        Subscribe to the events of all streams, in the order in which they were appended.
+
+        Iterate over the result to receive them: `for event in cluster.subscribe(after=0)`.
 
         Args:
-            after: The position of the last event that you know. 0: from the first event on. None: only new events.
-            types: Only events of these types. Give the classes of events to get their objects, or names to get dicts.
-            category: Only events of streams like "order-17", if this is "order".
+            after: The position of the last event that you have seen. Pass 0 to start at the first event, or None to
+                receive only new events.
+            types: Deliver only events of these types. Pass event classes to receive instances, or type names to receive
+                dicts.
+            category: Deliver only events from streams in this category. For example, "order" matches the stream
+                "order-17".
         """
         subscription = Subscription(self._node, after, types, category, is_whole=True)
         self._node.run(subscription._begin_gen())
@@ -453,14 +485,14 @@ class Cluster(ClusterBase):
 
     def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
         """
-        Keep only the newest events of all streams. By default all events are kept.
+        Set the retention policy for the events of all streams. By default all events are kept.
 
-        Others are dropped when events are appended, or when a disk is nearly full. Streams keep their versions, and a reader
-        that needs a dropped event gets RevisionCompacted.
+        Older events are dropped when new ones are appended, or when a disk is nearly full. Streams keep their version
+        numbers, and a reader that needs a dropped event gets `RevisionCompacted`.
 
         Args:
-            count: Only the newest ones are kept, so many.
-            seconds: Only those that are not older are kept, and perhaps some more.
+            count: The number of most recent events to keep.
+            seconds: The age after which events are dropped. Some may be kept for longer.
         """
         self._node.run(keep_events_gen(self._node, count, seconds))
 
@@ -468,11 +500,14 @@ class Cluster(ClusterBase):
         self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000
     ) -> Aggregates[A]:
         """
-        The aggregates of a class, a subclass of `coordlib.Aggregate`. Keep the handle: it has the cache.
+        Return the repository that loads and saves aggregates of `kind`, a subclass of `coordlib.Aggregate`.
+
+        Reuse the returned object, because it holds the cache.
 
         Args:
-            snapshot_every: The state is stored with the next events after so many. Then older ones need not be read.
-            cache_size: The state of so many aggregates is kept in memory.
+            snapshot_every: The number of events after which the next save also stores a snapshot of the state, so that
+                older events no longer have to be read.
+            cache_size: The maximum number of aggregates whose state is kept in memory.
         """
         return Aggregates(self._node, kind, snapshot_every, cache_size)
 
@@ -487,14 +522,17 @@ class Cluster(ClusterBase):
         retry_delay: float = 0.1,
     ) -> ConsumerGroup:
         """
-        Workers that share out the streams, and handle each event at least once. A `with` block runs one worker.
+        Return a consumer group, whose workers divide the streams among them and process each event at least once.
+
+        Use the result in a `with` block to run one worker.
 
         Args:
-            name: At most 255 bytes.
-            handlers: As for `projection`. All workers of the group must have the same types, and the same `category`.
-            after: The group skips the events up to this position.
-            attempts: An event is parked when its function has raised so often, or its worker has died so often with it alone.
-            retry_delay: Seconds before the second attempt. The delay doubles, up to 30 seconds.
+            name: The name of the group, at most 255 bytes.
+            handlers: The same as for `projection`. All workers of a group must use the same event types and `category`.
+            after: The position up to which the group skips events.
+            attempts: The number of failed attempts after which an event is parked. An attempt fails if the handler
+                raises an exception, or if the worker dies while it is processing only that event.
+            retry_delay: The number of seconds before the second attempt. The delay then doubles, up to 30 seconds.
         """
         return ConsumerGroup(self._node, name, handlers, category, after, attempts, retry_delay)
 
@@ -508,19 +546,25 @@ class Cluster(ClusterBase):
         timeout: float = 5.0,
     ) -> Projection:
         """
-        A view that follows the events of all streams. It runs in a `with` block. This alone sends nothing.
+        Return a projection, which keeps a view up to date with the events of all streams.
+
+        Use the result in a `with` block to run it. Nothing is sent until then.
 
         Args:
-            name: Up to 200 letters, digits, "_", "-" or ".". The position is stored under it, so another name or another
-                map starts from the first event.
-                Projections with the same name take turns, so give each database its own name.
-            handlers: A function for each type of events: `{Account.deposited: on_deposited}`. The type can also be a class or
-                a name. The function gets the event, and what `into` says.
-            into: A function that connects with psycopg 3, PyMySQL or sqlite3: each event counts exactly once, and the functions
-                get a cursor. A map of this handle: the same, and they get the map. None: for side effects, at least once.
-            on_live: Called once, in a transaction, as soon as the view has all events that are older than a second: to switch
-                from an older view.
-            timeout: Seconds for one transaction. One event must fit in it. The row locks of a frozen process last as long.
+            name: Up to 200 letters, digits, "_", "-" or ".". The position is stored under this name, so a projection
+                with a new name or a new map starts from the first event. Projections with the same name take turns, so
+                use a different name for each database.
+            handlers: A function for each event type, such as `{Account.deposited: on_deposited}`. A type can also be
+                given as a class or a name. The function receives the event, and the cursor or map described under
+                `into`.
+            into: Where the view is stored. If this is a function that returns a psycopg 3, PyMySQL or sqlite3
+                connection, handlers receive a cursor. If it is a map of this cluster object, they receive the map. In
+                both cases each event is applied exactly once. With None, handlers run for their side effects, at least
+                once per event.
+            on_live: Called once, in a transaction, as soon as the view includes all events that are more than a second
+                old. Use it to switch over from an older view.
+            timeout: The time limit in seconds for one transaction, which must be enough to process one event. It also
+                limits how long a frozen process holds its row locks.
         """
         return Projection(self._node, name, handlers, into, on_live, timeout)
 
@@ -528,59 +572,64 @@ class Cluster(ClusterBase):
         """
         Return the id generator `name` (at most 255 bytes). Ids are unique under one name, but not across names.
 
-        All calls with the same name return the same object: threads share one worker.
+        All calls with the same name return the same object, so threads share one worker number.
 
         Args:
-            layout: From `coordlib.ids`. By default 41 bits of milliseconds, 12 of sequence, 10 of worker. The first use
-                of a name in the cluster fixes it for ever.
-            window: How many seconds this process can mint without the cluster, after it has minted for a while: 0.1 to
-                600. The first call with a name fixes it.
+            layout: A layout from `coordlib.ids`. The default has 41 bits for milliseconds, 12 for the sequence and 10
+                for the worker. The first use of a name in the cluster fixes its layout permanently.
+            window: The number of seconds, from 0.1 to 600, for which this process can keep generating ids without
+                reaching the cluster, once it has been generating them for a while. The first call with a name fixes the
+                value.
 
         Raises:
-            UsageError: This handle already uses the name with another layout.
+            UsageError: This cluster object already uses the name with a different layout.
         """
         return self._node.persistent_component(Generators).get(Ids, name, layout, window)
 
     def compare(self, *conditions: Equals | Unchanged) -> Batch:
         """
-        Begin a conditional batch: compare, `then` write, `otherwise` write, `commit`. Only `commit` sends it.
+        Begin a conditional batch of writes. Add writes with `then` and `otherwise`, and send the batch with `commit`.
 
         A batch may have 4,096 conditions, 4,096 writes in each branch, and 4 MiB in total.
 
         Args:
-            conditions: On keys of this handle's maps. All must hold for `then`. Without conditions, `then` is written.
+            conditions: Conditions on keys in the maps of this cluster object. The `then` writes are applied if all the
+                conditions hold, or if there are none.
 
         Raises:
-            UsageError: A map of another handle, or a key or value that cannot be stored.
+            UsageError: A map belongs to another cluster object, or a key or value cannot be stored.
         """
         return Batch(self._node, conditions)
 
     def transaction(self, **options: Unpack[TransactionOptions]) -> Transaction:
         """
-        A transaction over maps, counters, locks, databases and services: everything is committed, or nothing.
+        Return a transaction that commits changes to maps, counters, locks, databases and services atomically.
 
-        It reads maps at one revision, and writes them when it commits. Databases keep their own isolation: the whole is
-        atomic, but not isolated. It may read 4,096 keys or ranges and write 4,096 keys, with 4 MiB in total, and have 64
-        participants. Beyond that, it rolls back and raises `UsageError`.
+        Use it in a `with` block. It reads maps at a single revision, and applies its writes when it commits. Databases
+        keep their own isolation, so the transaction as a whole is atomic but not isolated. It may read 4,096 keys or
+        ranges and write 4,096 keys, with 4 MiB in total, and may have 64 participants. Beyond these limits, it rolls
+        back and raises `UsageError`.
 
-        It commits only while the locks in and around it are held, and they pass on only when every database has finished.
-        The decision checks a lock if the lock's shard makes it. Otherwise the holder's clock is read just before the commit.
+        It commits only if the locks acquired inside and around it are still held, and they are not granted to the next
+        holder until every database has finished. A lock on the shard that makes the decision is checked as part of the
+        decision. Other locks are checked against the holder's clock just before the commit.
 
         Args:
-            options: timeout, read_only, propagation: see `coordlib.types.TransactionOptions`.
+            options: `timeout`, `read_only` and `propagation`. See `coordlib.types.TransactionOptions`.
 
-        The end of the block raises as `coordlib.txn.commit.commit_gen` does: TransactionAborted, its subclass
-        TransactionConflict, TransactionOutcomeUnknown, HeuristicOutcome. If a participant cannot be reached after the
-        decision, the block ends normally, and `Transaction.unfinished` names it.
+        Leaving the block can raise `TransactionAborted`, its subclass `TransactionConflict`,
+        `TransactionOutcomeUnknown` or `HeuristicOutcome`, as described in `coordlib.txn.commit.commit_gen`. If a
+        participant cannot be reached after the decision, the block exits normally, and the participant is listed in
+        `Transaction.unfinished`.
         """
         return new_transaction(Transaction, self._node, Options.of(**options))
 
     def current_transaction(self) -> Transaction:
         """
-        The transaction that the caller is in: that of a block, of a decorated function, or of the request that it serves.
+        Return the transaction of the enclosing `with` block, decorated function or incoming request.
 
         Raises:
-            UsageError: There is none of this handle, or it has ended.
+            UsageError: The caller is not in a transaction of this cluster object, or the transaction has finished.
         """
         return current_transaction(Transaction, self._node)
 
@@ -596,21 +645,24 @@ class Cluster(ClusterBase):
         self, function: Any = None, /, *, retries: int | None = None, **options: Unpack[TransactionOptions]
     ) -> Any:
         """
-        Decorate a function to run in a transaction: `@cluster.transactional`, or with options,
-        `@cluster.transactional(timeout=2)`. After a conflict it runs again, until the timeout is over: that covers all runs.
-        Then the last conflict is raised. Callers that conflict take turns, in all processes.
+        Decorate a function to run in a transaction, and to be retried after a conflict.
 
-        Once a SQLAlchemy session or Django's ORM has taken part, the function runs again only if you give `retries`, because a
-        rollback does not restore their objects. Otherwise the conflict is raised.
+        Use it as `@cluster.transactional`, or with options, as `@cluster.transactional(timeout=2)`. The timeout covers
+        all attempts together, and the last conflict is raised when it expires. Callers that conflict take turns, even
+        across processes.
 
-        Inside of another transaction, the function joins it. After a conflict, the outer transaction must run again.
+        Once a SQLAlchemy session or Django's ORM has taken part, the function is retried only if you pass `retries`,
+        because a rollback does not restore their objects. Otherwise the conflict is raised.
+
+        When called inside another transaction, the function joins that transaction, and a conflict requires the outer
+        transaction to be retried.
 
         Args:
-            retries: The maximum number of further runs. By default only the timeout limits them.
-            options: As for `transaction`.
+            retries: The maximum number of retries. By default only the timeout limits them.
+            options: The same as for `transaction`.
 
         Raises:
-            FlavourError: When decorating an `async def` or a generator.
+            FlavourError: The decorated function is an `async def` or a generator.
         """
         decorate = Transactional(self._node, retries, Options.of(**options), is_async=False)
         return decorate if function is None else decorate(function)
@@ -636,17 +688,20 @@ class Cluster(ClusterBase):
 
     def service(self, service: Any, /, *, name: str | None = None) -> Any:
         """
-        A service of another application, or of this one. This alone sends nothing. See `Service`.
+        Return a proxy for calling a service, which this or another application hosts. See `Service`.
+
+        Nothing is sent until you call a method of the proxy.
 
         Args:
-            service: Its name. Or its class, or a Protocol with its methods: then type checkers see an object of that class,
-                and arguments and results may have every type that a map's `value_type` may have.
-            name: Of the service with this class. By default the one with which `participant` has decorated the class, or
-                else the name of the class in lower case.
+            service: The name of the service, its class, or a Protocol with its methods. With a class or a Protocol,
+                type checkers treat the proxy as an instance, and arguments and results may have any type that is valid
+                as a map's `value_type`.
+            name: The name of the service, if `service` is a class. It defaults to the name that was given to
+                `participant` for the class, or else to the class name in lower case.
 
         Raises:
-            FlavourError: At the use of a method that is an `async def`; with an `AsyncCluster`, of one that is not. Give such
-                a method to `Service.call`.
+            FlavourError: Raised by the proxy when you use an `async def` method (or, with an `AsyncCluster`, a plain
+                method). Pass such a method to `Service.call` instead.
         """
         return service_for(partial(Service, self._node), service, name)
 
@@ -654,64 +709,74 @@ class Cluster(ClusterBase):
         self, name: str, *, directory: str | os.PathLike[str] | None = None
     ) -> Callable[[R2], R2]:
         """
-        Declare a service. Decorate its class, which is instantiated without arguments, or pass an object.
+        Declare a service. Use the result to decorate a class, which is instantiated without arguments, or call it with
+        an object.
 
-        Other applications call its public methods, which run on threads of coordlib. In a caller's transaction,
-        `cluster.transaction()` joins it, and can enlist databases. A service without a database has the methods of
-        `coordlib.txn.journal.Handler`, and coordlib keeps its promises in a journal.
-        The annotations of a method convert and check its arguments and its result.
+        Other applications can call the public methods of the service, which run on coordlib's threads. If the caller is
+        in a transaction, `cluster.transaction()` joins it and can enlist databases. A service without a database
+        implements the methods of `coordlib.txn.journal.Handler`, and coordlib records its prepared work in a journal.
+        The arguments and result of each method are converted and validated according to its annotations.
 
-        A process serves calls only after it has called `host_services`, so it is safe to import the class anywhere. If that
-        call has already been made, the service is hosted immediately, and the errors of `host_services` can be raised here.
+        A process serves calls only after it has called `host_services`, so it is safe to import the class anywhere. If
+        that call has already been made, the service is hosted immediately, and the errors of `host_services` can be
+        raised here.
 
         Args:
-            directory: For the journal: on a local disk, for this process only. By default the member's `data_dir`.
+            directory: The directory for the journal. It must be on a local disk, and used by this process only. It
+                defaults to the member's `data_dir`.
 
         Raises:
-            UsageError: The name is already declared, or a method is missing.
-            FlavourError: A method is an `async def`: host it with an `AsyncCluster`.
+            UsageError: The name is already declared, or a required method is missing.
+            FlavourError: A method is an `async def`. Host such a service with an `AsyncCluster`.
         """
         return self._participant(name, directory, is_async=False)
 
     def export_transaction(self, name: str) -> ExportedCall:
         """
-        Let one request to another application take part in the current transaction. `coordlib.contrib` does this for HTTP.
+        Extend the current transaction to one request to another application. `coordlib.contrib` does this for HTTP.
 
-        Send `header` with the request, and give the vote of the response to `receive`. Without that, the transaction aborts.
+        Send the `header` of the result with the request, and pass the vote from the response to its `receive` method.
+        If no vote is received, the transaction aborts.
 
         Args:
-            name: Of the call, such as its method. The callee gives the same to `join_transaction`.
+            name: A name for the call, such as its method. The callee must pass the same name to `join_transaction`.
 
         Raises:
-            UsageError: There is no transaction, or it has a resource that cannot prepare.
+            UsageError: There is no current transaction, or it has a resource that does not support two-phase commit.
             PermissionDenied: This process has a read-only key.
         """
         return self._node.run(export_gen(current_scope(self._node), name))
 
     def join_transaction(self, header: str, name: str) -> CalleeTransaction:
         """
-        The transaction that a request carries. Serve the request in its `with` block, then send its `vote` with the response.
+        Join the transaction whose `header` arrived with a request.
+
+        Serve the request in a `with` block of the result, then send its `vote` with the response.
 
         Raises:
-            AuthenticationError: The header was not made by this cluster for a call with this name. Refuse the request.
-            TransactionAborted: The header has expired, or the cluster cannot be reached. Refuse the request, and send the
-                `vote` of this error.
+            AuthenticationError: The header was not issued by this cluster for a call with this name. Refuse the
+                request.
+            TransactionAborted: The header has expired, or the cluster cannot be reached. Refuse the request, and send
+                the `vote` attribute of the error.
         """
         return self._node.run(join_gen(CalleeTransaction, self._node, header, name))
 
     def outcome(self, gtid: bytes) -> str:
-        """The outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
+        """Return the outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
         return self._node.run(outcome_gen(self._node, gtid))
 
     def transfer_leadership(self, to: str | None = None) -> str:
         """
-        Let the member `to` lead, or the best other member. Returns the new leader. Requests wait for a moment, and none fails.
+        Transfer leadership to the member `to`, or by default to the most suitable other member. Return the new leader's
+        name.
+
+        Requests are delayed briefly during the transfer, but do not fail.
 
         Raises:
-            ConditionFailed: That member is no voter, is down or behind, or has a lower priority than another one. Or the
-                cluster has shards: it places its leaders itself.
-            CommitTimeout: It has not taken over in time.
-            NoQuorum: No leader answers. The transfer may have begun.
+            ConditionFailed: The member is not a voter, is down or lagging, or has a lower priority than another member.
+                This is also raised if the cluster has shards, because their leaders are placed automatically.
+            CommitTimeout: The member did not take over in time.
+            NoQuorum: No leader responded. The transfer may have begun.
         """
         return self._node.run(transfer_gen(self._node, to))
 
@@ -735,14 +800,14 @@ class Cluster(ClusterBase):
 
     def backup(self, path: str | os.PathLike[str]) -> int:
         """
-        Write all data of the cluster to a file for `coordlib restore`, while the cluster works on. Returns its revision.
+        Back up the running cluster to a file that `coordlib restore` can read, and return the revision of the backup.
 
-        The file has every write that had ended before this call, and the eventual maps as the leader has them. It replaces an
-        older file only when it is complete and durable. It is not encrypted, and only its owner can read it.
-        It has all shards, each from a moment of its own; the revision is that of shard 0.
+        The backup includes every write that completed before this call, and the leader's copy of the eventual maps. An
+        existing file is replaced only once the new one is complete and durable. The file is not encrypted, but only its
+        owner can read it. Each shard is captured at a different moment, and the returned revision is that of shard 0.
 
         Raises:
-            NoQuorum: No leader answers.
+            NoQuorum: No leader responded.
             ConditionFailed: The leader changed during each of three attempts.
             OSError: The file cannot be written.
         """
@@ -750,13 +815,15 @@ class Cluster(ClusterBase):
 
     def stats(self) -> dict[str, Any]:
         """
-        The state of this host's member: role, term, indexes, members, sessions, counters. A new version may change the keys.
+        Return statistics about this host's member, such as its role, term, indexes, members, sessions and counters.
 
-        "client" has the state of this handle's own client. If the member does not answer, "problems" says why, and its other
-        keys are missing. A handle from `connect` has no member, and returns the state of its client.
+        The keys may change between versions. "client" holds the state of this cluster object's client. If the member
+        does not respond, its keys are missing and "problems" explains why. A cluster object created by `connect` has no
+        member, and returns only the state of its client.
 
-        "transactions" counts the cluster's transactions, "transactions_here" those of this handle: see
-        docs/internals/transaction-protocol.md. With shards it describes shard 0, and "shards" lists the same for each shard.
+        "transactions" counts the transactions of the whole cluster, and "transactions_here" those of this cluster
+        object (see docs/internals/transaction-protocol.md). If the cluster has shards, the result describes shard 0,
+        and "shards" lists the same statistics for each shard.
         """
         return self._stats()
 

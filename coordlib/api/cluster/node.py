@@ -36,7 +36,11 @@ _OPEN: Final = RuntimeState.OPEN  # every operation needs it, and looking up a m
 
 
 class ClusterNode:
-    """The real `Node`, which documents most of the methods. Thread-safe. Its first use in a process starts it."""
+    """
+    The production implementation of the `Node` protocol, where most of the methods are documented.
+
+    It is thread-safe, and starts automatically on its first use in each process.
+    """
 
     def __init__(
         self,
@@ -143,7 +147,7 @@ class ClusterNode:
                 return
         driver.submit(request)
 
-    # -- what the driver knows
+    # -- the state of the driver
 
     @property
     def cluster_uuid(self) -> bytes:
@@ -167,7 +171,10 @@ class ClusterNode:
             view.aborts += not is_committed
 
     def is_alive(self) -> bool:
-        """Return False if the node is closed, or only a restart of the process can repair it. This does not start it."""
+        """
+        Return False if the node is closed, or has failed in a way that requires a process restart. Never start the
+        node.
+        """
         drivers = [shard.current_driver for shard in self.shards]
         return self.is_open and not any(
             driver.fatal or (driver.supervisor and driver.supervisor.final_problem)
@@ -176,7 +183,7 @@ class ClusterNode:
         )
 
     def is_ready(self) -> bool:
-        """Return whether every shard has a connected session. This starts the node, but does not wait."""
+        """Return True if every shard has a connected session. Start the node if necessary, but do not wait for it."""
         try:
             return {shard.driver.view.state for shard in self.shards} == {SessionState.CONNECTED}
         except CoordError as error:
@@ -232,7 +239,7 @@ class ClusterNode:
 
     @property
     def registrar(self) -> Registrar:
-        """The registrar of this process. Raises as `driver` does, but does not start the node."""
+        """The registrar of this process. It raises the same errors as `driver`, but does not start the node."""
         runtime = self._current_runtime()
         runtime.check_open()
         return runtime.registrar
@@ -263,7 +270,7 @@ class ClusterNode:
         return runtime.driver if runtime.process is fork.process() else None
 
     def launch(self) -> NodeDriver:
-        """Return the driver, launching one if necessary. Raises as `driver` does."""
+        """Return the driver, launching one if necessary. Raises the same errors as the `driver` property."""
         return self._current_runtime().launch()
 
     def wait_for_start(self, driver: NodeDriver) -> None:

@@ -52,7 +52,7 @@ COMPONENT_TIMEOUT_SECONDS: Final = 1.0
 """How long each component may take to close. Anything that it still holds afterwards expires in the cluster."""
 
 OPEN_WARNING_COUNT: Final = 16
-"""The number of running cluster objects in one process that suggests a leak. Each has about a dozen descriptors."""
+"""The number of running cluster objects in one process that suggests a leak. Each uses about a dozen file descriptors."""
 
 
 class _OpenRuntimes:
@@ -63,7 +63,7 @@ class _OpenRuntimes:
         self._warning_count = OPEN_WARNING_COUNT
 
     def add(self, runtime: Runtime) -> None:
-        """Count a runtime. Warn if there are suspiciously many, and again whenever their number has doubled."""
+        """Track an open runtime. Log a warning if suspiciously many are open, and again each time their number doubles."""
         self._runtimes.add(runtime)
         if (count := len(self._runtimes)) >= self._warning_count:
             self._warning_count = 2 * count
@@ -96,15 +96,15 @@ class RuntimeState(Enum):
 
 class Runtime:
     """
-    One run of a cluster object in one process. Thread-safe.
+    The state of a cluster object in one process, from its start until it is closed. Thread-safe.
 
     Args:
         make_driver: Creates a driver. Its argument is `is_inherited`.
         exit_handler: Called when the process exits, if a driver was launched and the runtime is not closed by then.
-        is_inherited: This process got the cluster object through a fork, and has not restarted it since.
+        is_inherited: True if this process inherited the cluster object through a fork, and has not restarted it since.
 
     Attributes:
-        driver: None before the first launch, and after an aborted start.
+        driver: The current driver. It is None before the first launch, and after an aborted start.
     """
 
     def __init__(

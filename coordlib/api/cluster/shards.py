@@ -63,7 +63,7 @@ class Shards(Generic[N_co]):
         return node
 
     def all(self) -> list[N_co]:
-        """Return the nodes in order. A client that has not yet learned the number of shards has only the first."""
+        """Return the nodes of all shards in order, or only the first node if the number of shards is not known yet."""
         return [self.get(index) for index in range(self._first.shard_count or 1)]
 
     def other_drivers(self) -> list[NodeDriver]:

@@ -1,4 +1,4 @@
-"""Signals that ask the application to end while it waits for the cluster."""
+"""Handling of termination signals that arrive while the application is waiting for the cluster to start."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ _ENDING: Final[tuple[int, ...]] = (signal.SIGINT, signal.SIGTERM)
 @contextmanager
 def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
     """
-    Within the block, call `stop` after a SIGINT or SIGTERM whose handler has returned.
+    Call `stop` if SIGINT or SIGTERM arrives during the `with` block, after the existing signal handler has returned.
 
-    Servers such as uvicorn only take note of the signal. Then they wait until the application has started.
+    Servers such as uvicorn only record the signal, and would otherwise keep waiting for the application to start.
     """
     is_waiting = True
     handlers: dict[int, Any] = {}
@@ -33,7 +33,7 @@ def stopped_by_signals(stop: Callable[[], object]) -> Iterator[None]:
             handler = signal.getsignal(number)
             if callable(handler) and handler is not signal.default_int_handler:
                 handlers[number] = handler
-                with suppress(ValueError):  # this is not the main thread, which alone can do it
+                with suppress(ValueError):  # only the main thread can set signal handlers
                     signal.signal(number, handle)
         yield
     finally:

@@ -1,5 +1,5 @@
-// Asks the server for an overview every second, and draws it. See overview.py for its fields.
-// Names come from applications. They enter the document only as text, never as HTML.
+// Fetches an overview from the server every second, and renders it. See overview.py for its fields.
+// Names come from applications, so they are only ever inserted as text, never as HTML.
 
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 10000;
@@ -8,7 +8,7 @@ const TOKEN_KEY = `coordlib-token ${location.pathname}`;
 
 const $ = (id) => document.getElementById(id);
 const rates = { commits: [], aborts: [], entries: [] };
-let last = null; // the commit index at the last drawing of the rates
+let last = null; // the commit index and the time when the rates were last drawn
 let timer = 0;
 let round = 0;
 
@@ -19,7 +19,7 @@ function element(tag, attributes, ...children) {
   return made;
 }
 
-// Changes only the nodes that differ. So the selection, the focus and scroll positions stay.
+// Replace only the nodes that differ, so that the selection, the focus and scroll positions are preserved.
 function patch(parent, children) {
   children.forEach((child, place) => {
     const old = parent.childNodes[place];
@@ -30,13 +30,13 @@ function patch(parent, children) {
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
 
-// A line may end only at a space. Browsers would also end it within a name, at a hyphen or a slash.
+// Allow line breaks only at spaces. Browsers would otherwise also break names at hyphens and slashes.
 function words(text) {
   return text.split(/( )/).filter(Boolean).map((word) =>
     word === " " ? new Text(word) : element("span", { class: "word" }, word));
 }
 
-// A text of the server, with commands in backticks.
+// Render a message from the server, formatting text in backticks as code.
 function prose(text) {
   return text.split("`").flatMap((part, place) => place % 2 ? element("code", {}, words(part)) : words(part));
 }
@@ -77,7 +77,7 @@ function tableCard(table, readOnly) {
   const isFiltered = $("prefix").value && columns[0] === "Name";
   return element("section", { class: table.is_problem ? "card degraded" : "card", "aria-label": table.title },
     element("h3", {}, table.title, element("span", { class: "badge" }, `${table.has_more ? "first " : ""}${count}`)),
-    count === 0 && element("p", {}, isFiltered ? "No name begins like this." : table.empty),
+    count === 0 && element("p", {}, isFiltered ? "No names match the filter." : table.empty),
     count > 0 && element("div", { class: "rows", tabindex: 0 }, element("table", {},
       element("thead", {}, line("th", titles)),
       element("tbody", {}, table.rows.map((row) => line("td", canBreak ? [...row, breakButton(table, row)] : row))))));
@@ -148,7 +148,7 @@ async function ask(method, path, parameters) {
     });
     return { status: response.status, text: await response.text() };
   } catch {
-    return { status: 0, text: "The server of this page does not answer. The other members may still work." };
+    return { status: 0, text: "The server of this page does not answer. The other members may still be working." };
   }
 }
 
@@ -174,7 +174,7 @@ $("login").addEventListener("submit", (event) => {
 $("tables").addEventListener("click", async (event) => {
   const { name, holder, token } = event.target.dataset;
   if (!token) return;
-  if (!confirm(`Take the lock "${name}" from ${holder}?\n\nThe lock passes on when its holders have been told, or their sessions have ended.`)) return;
+  if (!confirm(`Take the lock "${name}" from ${holder}?\n\nThe lock is released once its holders have been notified or their sessions have expired.`)) return;
   const { status, text } = await ask("POST", "break-lock", { name, token });
   if (status !== 200) alert(text);
   refresh();

@@ -394,7 +394,7 @@ def test_the_environment_describes_a_client(tmp_path: Path, monkeypatch: pytest.
         ({"COORDLIB_NODE": ""}, "COORDLIB_NODE"),
         ({"COORDLIB_MEMBERS": "a"}, "COORDLIB_MEMBERS"),
         ({"COORDLIB_SESSION_TTL": "soon"}, "COORDLIB_SESSION_TTL"),
-        ({"COORDLIB_COLOUR": "red"}, "COORDLIB_COLOUR: known are COORDLIB_BIND"),
+        ({"COORDLIB_COLOUR": "red"}, "COORDLIB_COLOUR: the known names are COORDLIB_BIND"),
         ({"COORDLIB_SESION_TTL": "5"}, "COORDLIB_SESION_TTL: did you mean COORDLIB_SESSION_TTL?"),
         ({"COORDLIB_CLUSTER": "", "COORDLIB_CLUTSER": "shop"}, "did you mean COORDLIB_CLUSTER?"),
         ({"COORDLIB_PORT": "7400"}, "COORDLIB_PORT"),

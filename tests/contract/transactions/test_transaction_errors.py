@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
 def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -> None:
     """The message names examples. The transaction goes on without it."""
-    with pytest.raises(UsageError, match=r"is no resource: give one of coordlib\.txn\.resources"):
+    with pytest.raises(UsageError, match=r"is not a resource: use a class from coordlib\.txn\.resources"):
         cluster.resource(wrong)
     with cluster.transaction() as tx:
         with pytest.raises(UsageError, match=r"given to cluster\.resource.*connection as `using`"):

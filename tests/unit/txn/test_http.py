@@ -169,7 +169,7 @@ def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: S
     @shop.cluster.transactional(timeout=LONG)
     def order(error: Exception | None) -> None:
         runs.append(error)
-        with pytest.raises(coordlib.errors.VoteMissing, match="committed its work by itself"):
+        with pytest.raises(coordlib.errors.VoteMissing, match="committed its work independently"):
             client.post("/stock/200")
         if error is not None:
             raise error
