@@ -41,7 +41,7 @@ from coordlib.storage.shards import check_shards
 
 __all__ = ["run"]
 
-LOOK_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05
 STDIN, STDOUT = 0, 1
 
 
@@ -125,7 +125,7 @@ def _restore(arguments: argparse.Namespace) -> None:
         return
     _check_owner(values["data_dir"])
     for shard in range(values["shards"]):
-        _refuse_leader(_ask(values, shard, (), arguments.timeout))
+        _refuse_leader(_query_statuses(values, shard, (), arguments.timeout))
     machine = restore(
         pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms, values["shards"]
     )
@@ -141,7 +141,7 @@ class _Survivor:
         self.node = values["node"]
         self.found = storage.open()
         self.machine = load_directory(storage, self.found)
-        statuses = _ask(values, shard, known_endpoints(self.found.identity, self.machine), seconds)
+        statuses = _query_statuses(values, shard, known_endpoints(self.found.identity, self.machine), seconds)
         _refuse_leader(statuses)
         cluster_id = self.found.identity.cluster_uuid.hex()
         self.alive = {
@@ -255,7 +255,7 @@ def _check_owner(directory: str) -> None:
         raise UsageError(f"nothing was changed: {problem}")
 
 
-def _ask(
+def _query_statuses(
     values: dict[str, Any], shard: int, more: Iterable[tuple[str, str]], seconds: float
 ) -> dict[str, dict[str, Any]]:
     """
@@ -277,7 +277,7 @@ def _ask(
     deadline = time.monotonic() + timeout_ms / 1000
     try:
         while time.monotonic() < deadline and not awaited <= set(driver.stats()["connected"]):
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
         for problem in driver.stats()["wire_problems"].values():
             show(f"WARNING: a member may be running: {problem}")
         return driver.ask_status(seconds)

@@ -76,7 +76,7 @@ def run(arguments: argparse.Namespace) -> int:
                 show(f"coordlib: probes, metrics and the status page are at {url}", flush=True)
                 cluster.start(wait=False)
             if driver is None:
-                _watch_handle(cluster, settings)
+                _watch_cluster(cluster, settings)
             else:
                 _watch_member(driver, settings)
         except _StopRequested:
@@ -135,7 +135,7 @@ def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
     raise driver.error
 
 
-def _watch_handle(cluster: Cluster, settings: MemberSettings) -> None:
+def _watch_cluster(cluster: Cluster, settings: MemberSettings) -> None:
     cluster.start()
     _announce(cluster.stats(), settings)
     drivers = [cast(ClientDriver, shard.driver) for shard in cluster._node.shards]

@@ -124,7 +124,9 @@ class Metrics(Collector):
         except CoordError:
             status = {}
         # Values for the cluster object as a whole are reported with its first shard.
-        yield from _of_shards([status, *status["shards"][1:]]) if "shards" in status else _of_node(status)
+        yield from (
+            _shard_metrics([status, *status["shards"][1:]]) if "shards" in status else _node_metrics(status)
+        )
         stuck = GaugeMetricFamily(
             "coordlib_consumer_stuck",
             "1 while a projection or a consumer group is stuck in this process.",
@@ -143,7 +145,7 @@ class Metrics(Collector):
             )
 
 
-def _of_node(status: Status) -> Iterator[Metric]:
+def _node_metrics(status: Status) -> Iterator[Metric]:
     yield GaugeMetricFamily("coordlib_up", "1 if the node answers.", "node" in status)
     if "node" in status:
         yield from _numbers(status)
@@ -151,11 +153,11 @@ def _of_node(status: Status) -> Iterator[Metric]:
         yield from _log(status)
 
 
-def _of_shards(statuses: Iterable[Status]) -> Iterable[Metric]:
+def _shard_metrics(statuses: Iterable[Status]) -> Iterable[Metric]:
     """Return the metrics of all shards, adding a `shard` label to each sample."""
     families: dict[str, Metric] = {}
     for index, status in enumerate(statuses):
-        for metric in _of_node(status):
+        for metric in _node_metrics(status):
             family = families.setdefault(metric.name, Metric(metric.name, metric.documentation, metric.type))
             for sample in metric.samples:
                 family.add_sample(sample.name, {**sample.labels, "shard": str(index)}, sample.value)

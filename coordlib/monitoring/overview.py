@@ -107,7 +107,7 @@ def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
                 )
             except CoordError as error:
                 failures[index].append(f"the replicated state cannot be read now: {error.message}")
-    tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_joined(found)]
+    tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_merge_shard_tables(found)]
     tables = [table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty]
     problems = [printable(text) for text in (*problems_of(surveys), *by_shard(failures))]
     has_leaders = all(survey.leader for survey in surveys)
@@ -188,7 +188,7 @@ def _shards(surveys: Sequence[Survey]) -> OverviewTable:
     return OverviewTable("Shards", ("Shard", "Leader", ">Commit", *(f">{name}" for name in totals)), rows)
 
 
-def _joined(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
+def _merge_shard_tables(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
     """Merge the corresponding tables of all shards, adding a column with the shard number."""
     for tables in zip(*shards.values(), strict=True):
         first = tables[0]
