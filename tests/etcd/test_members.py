@@ -148,7 +148,7 @@ def test_the_tools_name_the_log(
     url, token = etcd_url.replace("//", "//127.0.0.1:1,"), "t" * 16
     for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": url, "ELECTION_TIMEOUT": "3,4.5"}.items():
         monkeypatch.setenv(f"COORDLIB_{name}", value)
-    assert "no member of cluster 'shop' runs" in run("status", 2)
+    assert "no member of cluster 'shop' is running" in run("status", 2)
     findings = run("doctor", 1)
     assert "FAIL log: etcd at 127.0.0.1:1" in findings and "warn cluster: no member runs" in findings
     assert "never been compacted" in findings and "`bind`" in findings
