@@ -75,7 +75,7 @@ class StoredMaps:
         (horizon_ms,) = self.archive.notes or [0]
         if not last:
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
-        starts_anew = horizon_ms > replica.horizon_ms
+        is_full_reload = horizon_ms > replica.horizon_ms
         checkpoints: list[tuple[int, int]] = []
 
         def take(block: bytes) -> None:
@@ -83,14 +83,14 @@ class StoredMaps:
             if isinstance(content, int):
                 checkpoints.append((content, replica.log.last))
             else:
-                replica.merge(content, _ETCD, is_everything=starts_anew)
+                replica.merge(content, _ETCD, is_everything=is_full_reload)
                 replica.has_news = True
                 self._gossip.reschedule()
 
-        if label != self._label or starts_anew:
+        if label != self._label or is_full_reload:
             if not (yield from self.archive.read_gen(take)):
                 return False
-            if starts_anew:
+            if is_full_reload:
                 replica.sweep(last, horizon_ms)
                 replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
             if not self.is_loaded:

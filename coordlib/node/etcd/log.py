@@ -81,8 +81,8 @@ __all__ = ["EtcdLog"]
 LEASE_SECONDS_MIN: Final = 2
 """The shortest lease that etcd grants with its default settings."""
 
-LOOK_MS: Final = 500
-BUSY_LOOK_MS: Final = 250
+POLL_MS: Final = 500
+BUSY_POLL_MS: Final = 250
 """
 A follower's polling interval while the log grows. Watching records costs more, so it is done only if a client is
 waiting.
@@ -154,8 +154,8 @@ class EtcdLog:
         self.receive = peers.receive
 
         # Reading.
-        self._look_ms = 0  # when the next poll is due
-        self._looked_ms = self._led_ms = now  # when a poll was last answered, and last found a leader
+        self._poll_ms = 0  # when the next poll is due
+        self._polled_ms = self._led_ms = now  # when a poll was last answered, and last found a leader
         self._revision = 0  # etcd's revision at the last poll
         self._records_read_max = RECORDS_READ_MIN
         self._unsaved_bytes = 0  # the size of the records since the last snapshot
@@ -288,7 +288,7 @@ class EtcdLog:
     @property
     def _cut_off_ms(self) -> int:
         """The time at which this member forgets the leader unless etcd has answered, so that clients try other members."""
-        return self._looked_ms + LOOK_MS + self._lease_ms if self.leader else NEVER
+        return self._polled_ms + POLL_MS + self._lease_ms if self.leader else NEVER
 
     def remind(self) -> None:
         """
@@ -340,7 +340,7 @@ class EtcdLog:
             if number != self._watch[0]:
                 self._warn(reply.reason)
             if number == self._log_job.number:
-                self._look_ms, self._records_read_max = 0, RECORDS_READ_MIN
+                self._poll_ms, self._records_read_max = 0, RECORDS_READ_MIN
                 if reply.is_full and self._backlog:
                     self._refusal = reply.reason
         if number != self._watch[0]:
@@ -355,7 +355,7 @@ class EtcdLog:
         elif len(self._watched) < RECORDS_READ_MAX:
             self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
-            self._look_ms = 0
+            self._poll_ms = 0
 
     def _note_damage(self, error: DamagedValue) -> None:
         if not self._has_joined:
@@ -378,13 +378,13 @@ class EtcdLog:
             return NEVER
         else:
             has_work = self._has_joined and self.wants_commits and not self._watch[1]
-        return 0 if has_work or self._watched else self._look_ms
+        return 0 if has_work or self._watched else self._poll_ms
 
     def _log_gen(self) -> EtcdGen[None]:
         if self._watched:
             self._take_watched()
-        if self._now >= self._look_ms:
-            yield from self._look_gen()
+        if self._now >= self._poll_ms:
+            yield from self._poll_gen()
         else:
             self._keep_watching(is_renewed=False)
         if self._backlog:
@@ -402,9 +402,9 @@ class EtcdLog:
             if RECORDS < key < self._records.next_key:
                 continue
             with suppress(DamagedValue):
-                if self._look_ms and key == self._records.next_key and self._take_record(value):
+                if self._poll_ms and key == self._records.next_key and self._take_record(value):
                     continue
-            self._look_ms = 0
+            self._poll_ms = 0
 
     def _keep_watching(self, *, is_renewed: bool) -> None:
         has_records = self.wants_commits and not self.is_leader
@@ -426,17 +426,17 @@ class EtcdLog:
             self._become_follower()
         return True
 
-    def _look_gen(self) -> EtcdGen[None]:
+    def _poll_gen(self) -> EtcdGen[None]:
         records, first = self._records, self._records.position.number + 1
-        self._look_ms = NEVER  # until the reply arrives, unless something triggers another poll
+        self._poll_ms = NEVER  # until the reply arrives, unless something triggers another poll
         versions = (self._state.version, self._maps.archive.version)
         next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
-        self._looked_ms, self._revision = self._now, reply.revision
+        self._polled_ms, self._revision = self._now, reply.revision
         self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
         found = {key: value or _EMPTY for key, value in reply.items}
         is_busy = records.next_key in found and not self._watch[1]
-        self._look_ms = min(self._look_ms, self._now + (BUSY_LOOK_MS if is_busy else LOOK_MS))
+        self._poll_ms = min(self._poll_ms, self._now + (BUSY_POLL_MS if is_busy else POLL_MS))
         if not (yield from self._check_cluster_gen(found)):
             return
         yield from self._clear_gen(found)
@@ -450,12 +450,12 @@ class EtcdLog:
             is_usable = leader.term and leader.name != self.node_id and self._is_registered
             self._become_follower(leader.name if is_usable else "", leader.term)
         if not is_current:
-            self._look_ms = 0
+            self._poll_ms = 0
             self._keep_watching(is_renewed=False)
             return
         self._keep_watching(is_renewed=not self._watch[0])
         if self._lease and not self._is_leaving and (yield from self._register_gen(found)):
-            patience_ms = 0 if self._settings.tuning.priority else 2 * LOOK_MS
+            patience_ms = 0 if self._settings.tuning.priority else 2 * POLL_MS
             is_free = not value and self._now >= self._led_ms + patience_ms
             if not self.is_leader and (is_free or leader.run_id == self._peers.run_id):
                 yield from self._campaign_gen(value)
@@ -480,7 +480,7 @@ class EtcdLog:
                 PutOp(CLUSTER, keyring.first(keyring.random_bytes(16))),
                 PutOp(TAIL, Position().encode()),
             )
-            self._look_ms = 0
+            self._poll_ms = 0
             if (yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first)).is_done:
                 self._out.say(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
             return False
@@ -568,7 +568,7 @@ class EtcdLog:
         else:
             member = MemberEntry(peers.run_id, self._settings.endpoint, self._lease, keyring.secret_ids)
             change = PutOp(key, keyring.seal(key, cbor.encode(member)), self._lease)
-        self._look_ms = 0
+        self._poll_ms = 0
         yield Txn((Compare(CLUSTER, keyring.value), Compare(key, found.get(key, b""))), (change,))
         return False
 
@@ -582,7 +582,7 @@ class EtcdLog:
             (*also, PutOp(records.next_key, value), PutOp(TAIL, records.position.after(value).encode())),
         )
         if not reply.is_done:
-            self._look_ms = 0
+            self._poll_ms = 0
             return False
         self.counters["etcd_batches"] += 1
         return self._take_record(value)
@@ -629,7 +629,7 @@ class EtcdLog:
         """
         name, member = self._successor, self._peers.members.get(self._successor)
         self._become_follower()
-        self._look_ms = 0
+        self._poll_ms = 0
         if member is not None:
             value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(name, member.run_id)))
             yield Txn((self._guard,), (PutOp(LEADER, value, member.lease),))
@@ -647,7 +647,7 @@ class EtcdLog:
             self.has_news = True
         else:
             self._become_follower()
-            self._look_ms = 0
+            self._poll_ms = 0
 
     # -- the lease -----------------------------------------------------------------------------------------
 
@@ -664,7 +664,7 @@ class EtcdLog:
         sent_ms = self._now
         if not self._lease:
             reply = yield GrantLease(self._lease_ms // 1000)
-            self._lease_ms, self._look_ms = 1000 * reply.ttl_seconds, 0
+            self._lease_ms, self._poll_ms = 1000 * reply.ttl_seconds, 0
         else:
             reply = yield RevokeLease(self._lease) if self._may_revoke else RenewLease(self._lease)
         self._lease = reply.lease if reply.ttl_seconds else 0
@@ -688,7 +688,7 @@ class EtcdLog:
             # Keep the records since the previous snapshot, for members that are slightly behind or are still loading
             # it.
             yield from self._drop_gen(before[2] + 1)
-        self._snapshot, self._look_ms = None, 0
+        self._snapshot, self._poll_ms = None, 0
 
     def _note_snapshot(self) -> None:
         if self.snapshot_index < self._saved_index:
@@ -723,7 +723,7 @@ class EtcdLog:
     def _save_maps_gen(self) -> EtcdGen[None]:
         self._maps_ms = self._now + SAVE_MS
         if not (yield from self._maps.save_gen(self._guard)):
-            self._look_ms = 0
+            self._poll_ms = 0
 
     # -- diagnostics ---------------------------------------------------------------------------------------
 

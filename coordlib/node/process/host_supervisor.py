@@ -93,15 +93,15 @@ class HostSupervisor(Supervisor):
     def _look(self, now: int) -> bool:
         try:
             if self._attachment is None and self._is_guest():
-                self._announce()
+                self._reconnect_if_replaced()
                 return True
-            self._hear()
+            self._check_member_exit()
             if now >= self._not_before_ms:
                 self._attach()
                 if self._server is None and self._process is None:
                     self._take_over(now)
-            self._announce()
-            return now >= self._not_before_ms and (self._has_compared or self._compare())
+            self._reconnect_if_replaced()
+            return now >= self._not_before_ms and (self._has_compared or self._compare_versions())
         except (CoordError, OSError) as error:
             if isinstance(error, OSError):
                 error = directory_error(self._directory.path, error)
@@ -145,7 +145,7 @@ class HostSupervisor(Supervisor):
             self._has_compared = self.has_run
             self.settled.set()  # the local member is only the nearest route, so don't wait for it
 
-    def _hear(self) -> None:
+    def _check_member_exit(self) -> None:
         """Check whether the member that this supervisor started has exited, and record its error if so."""
         is_recorded = True
         if self._process is not None and self._process.has_ended():
@@ -242,7 +242,7 @@ class HostSupervisor(Supervisor):
             self._server = self._make_server(settings, self._version, lock)
             self._server.driver.begin()
 
-    def _announce(self) -> None:
+    def _reconnect_if_replaced(self) -> None:
         """Make the client reconnect if a new member has started listening on the local socket."""
         listening: object = None
         if self._settings.local_socket is None:
@@ -255,7 +255,7 @@ class HostSupervisor(Supervisor):
             self._listening = listening
             self._client.connect_to_member()
 
-    def _compare(self) -> bool:
+    def _compare_versions(self) -> bool:
         """
         Return True once it is settled which version the member runs with.
 

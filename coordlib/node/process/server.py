@@ -34,7 +34,7 @@ __all__ = ["Server", "driver_maker", "main"]
 LINGER_MS: Final = 5000
 """How long a member keeps running after its last application process is killed. Web servers soon replace their workers."""
 
-LOOK_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.1
 READ_DIRECTORY_MS: Final = 1000
 """How often a member that is in use rereads its directory, as long as no file is added or removed."""
 
@@ -206,7 +206,7 @@ def main() -> None:
     log.setLevel(logging.INFO)
     server.driver.begin()
     while not server.should_stop():
-        server.driver.wait_for_end(LOOK_SECONDS)
+        server.driver.wait_for_end(POLL_SECONDS)
         if signals:
             server.linger_ms = 0
     error, is_recorded = server.finish()
