@@ -6,7 +6,7 @@ import os
 import random
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -114,6 +114,11 @@ def elect(nodes: Mapping[str, coordlib.Cluster], leader: str) -> None:
         time.sleep(0.02)
 
 
+def no_handover() -> AbstractContextManager[object]:
+    """Members on threads stop at once in this block. A leader without followers would try for seconds to hand over."""
+    return patch("coordlib.node.process.server.STOP_SECONDS", 0)
+
+
 class Trio:
     """Three members in this process, on real sockets and files."""
 
@@ -171,13 +176,14 @@ class Trio:
         return coordlib.connect(",".join(self.members.values()), **arguments)
 
     def close(self, timeout: float = 1) -> None:
-        for node in self.nodes.values():
-            node._node.close(timeout)
-        self.nodes.clear()
+        for name in list(self.nodes):
+            node = self.nodes.pop(name)
+            with nullcontext() if self.nodes else no_handover():
+                node._node.close(timeout)
 
     def discard(self) -> None:
         """Stop at once, at the end of a test. The last members have no quorum, and nobody to hand over to."""
-        with patch("coordlib.node.process.server.STOP_SECONDS", 0):
+        with no_handover():
             self.close(timeout=0)
 
 

@@ -24,6 +24,9 @@ settings.register_profile(
 )
 settings.load_profile("repeatable")
 
+# With the default of 700 allocations, a test that builds a large structure spends a third of its time in collections.
+gc.set_threshold(10_000)
+
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """One line for each missing program. The reason of such a skip is "NAME is not installed: COMMAND"."""
@@ -36,8 +39,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.write_line(f"{others} skipped for other reasons: ARGS=-rs lists them")
 
 
-def pytest_collection_finish() -> None:
-    """Spare the garbage collector the modules and tests. A pass over them pauses all nodes of this process."""
+@pytest.fixture(scope="module", autouse=True)
+def small_heap() -> None:
+    """Hide everything that earlier modules left behind from the garbage collector, whose passes pause all nodes."""
     gc.collect()
     gc.freeze()
 

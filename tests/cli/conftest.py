@@ -7,7 +7,7 @@ import random
 import shlex
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from coordlib import Cluster
 from coordlib.cli.app import main
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
-from tests.clusters import STEADY, elect
+from tests.clusters import STEADY, elect, no_handover
 
 SECRET = generate_secret(bytes)
 
@@ -59,7 +59,16 @@ class Members:
 
     def close(self, *names: str) -> None:
         for name in names or tuple(self.clusters):
-            self.clusters.pop(name).close(timeout=1)
+            cluster = self.clusters.pop(name)
+            is_last_of_several = not self.clusters and len(self.endpoints) > 1
+            with no_handover() if is_last_of_several else nullcontext():
+                cluster.close(timeout=1)
+
+    def discard(self) -> None:
+        """Stop all members at once, at the end of a test."""
+        with no_handover():
+            while self.clusters:
+                self.clusters.popitem()[1].close(timeout=0)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -128,8 +137,9 @@ def start_members(names: list[str], directory: Path) -> Members:
 @pytest.fixture
 def three(tmp_path: Path) -> Iterator[Members]:
     """Three running members with a leader."""
-    with closing(start_members(["a", "b", "c"], tmp_path)) as members:
-        yield members
+    members = start_members(["a", "b", "c"], tmp_path)
+    yield members
+    members.discard()
 
 
 @pytest.fixture

@@ -131,6 +131,7 @@ def test_doctor_fails_for_every_problem_that_the_status_lists(
     assert "FAIL cluster: a transaction has been unfinished" in cli("doctor", 1)
 
 
+@pytest.mark.slow
 def test_a_host_name_on_loopback_is_diagnosed_by_doctor_and_at_the_start(
     cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,7 +76,9 @@ def test_a_restore_has_all_data_and_repeats_no_number(
         ] * 3
 
 
-@pytest.mark.parametrize(("target", "source"), [("-", "-"), ("/dev/stdout", "/dev/stdin")])
+@pytest.mark.parametrize(
+    ("target", "source"), [("-", "-"), pytest.param("/dev/stdout", "/dev/stdin", marks=pytest.mark.slow)]
+)
 def test_a_backup_streams_through_pipes_and_a_truncated_stream_changes_nothing(
     solo: Members, cli: CommandLine, tmp_path: Path, target: str, source: str
 ) -> None:
@@ -190,6 +192,7 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: Comma
     assert [new > old for new, old in zip(numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
 
 
+@pytest.mark.slow
 def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli: CommandLine) -> None:
     """The settings of a newcomer need only one other member, and that one is gone."""
     newcomer = Members(["d"], three.directory)
@@ -205,7 +208,7 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli
     assert "is running" in cli.refusal("repair --majority-is-lost --timeout 4")
 
 
-@pytest.mark.parametrize("stuck", ["write", "apply"])
+@pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])
 def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
     """Its connections stay open. The write that met the hanging leader is executed once. Its own application goes on."""
     name = three.clusters["a"].stats()["leader"]

@@ -75,6 +75,7 @@ def test_status_needs_no_leader_and_locks_needs_one(environment: Members, cli: C
     until(lambda: "no leader" in cli.refusal("locks --timeout 0.5"))  # it may not connect in so short a time
 
 
+@pytest.mark.slow
 def test_a_probe_of_one_member_does_not_depend_on_the_others(environment: Members, cli: CommandLine) -> None:
     """With --endpoints, the exit code is about the members there. The output still names the one that is down."""
     lost = environment.endpoints["c"]
@@ -264,6 +265,7 @@ def test_a_signal_stops_serve_during_its_start(tmp_path: Path, cli: CommandLine)
         served.stop()
 
 
+@pytest.mark.slow
 def test_serve_answers_probes_while_it_waits_for_the_others(tmp_path: Path, cli: CommandLine) -> None:
     cli.use(Members(["a", "b"], tmp_path), "a")
     cli.set(http_token=TOKEN)

@@ -184,7 +184,7 @@ def test_closing_the_cluster_ends_the_observer(cluster: coordlib.Cluster, site: 
     assert {site.ask(path)[0] for path in ("livez", "readyz", "overview")} == {503}
 
 
-@pytest.mark.parametrize("kind", ["attached", "client"])
+@pytest.mark.parametrize("kind", [pytest.param("attached", marks=pytest.mark.slow), "client"])
 def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) -> None:
     """Without a quorum, a node is alive but not ready, and its page still has the state."""
     with closing(start_members(["a", "b", "c"], tmp_path)) as members:

@@ -485,6 +485,7 @@ def test_a_condition_that_never_becomes_true_is_a_failure() -> None:
         sim.run_until(lambda: False, seconds=2)
 
 
+@pytest.mark.slow
 def test_code_that_blocks_outside_the_simulation_is_a_failure() -> None:
     """The message shows the line of code."""
     foreign = threading.Lock()

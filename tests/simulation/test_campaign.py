@@ -222,6 +222,7 @@ def hang_at_seed_two(seed: int) -> Outcome:
     return good_outcome(seed)
 
 
+@pytest.mark.slow
 def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
     """Its end also ends the other processes of the pool. Their seeds run again."""
     outcomes = sorted(campaign.run_seeds(range(6), jobs=2, run=hang_at_seed_two, limit_seconds=1.0))
@@ -234,6 +235,7 @@ def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
 # -- runs ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_history_of_a_run_can_be_written_to_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,6 +248,7 @@ def test_the_history_of_a_run_can_be_written_to_a_file(
     assert check(operations).result == "legal"
 
 
+@pytest.mark.slow
 def test_a_run_with_encryption_keeps_its_promises() -> None:
     """With the real cryptography, which only some seeds use."""
     plan = replace(shortened(SEED), is_sealed=True)

@@ -9,7 +9,14 @@ import pytest
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("seed", "twice"), [(10, 1), (14, 0), (17, 0)], ids=["shards", "members", "etcd"])
+@pytest.mark.parametrize(
+    ("seed", "twice"),
+    [
+        pytest.param(10, 1, id="shards", marks=pytest.mark.slow),
+        pytest.param(14, 0, id="members", marks=pytest.mark.slow),
+        pytest.param(17, 0, id="etcd"),
+    ],
+)
 def test_some_seeds_keep_every_promise_and_are_reproducible(seed: int, twice: int) -> None:
     """Clusters with all faults. One seed runs again with another PYTHONHASHSEED, and must give the same trace."""
     command = [sys.executable, "-m", "tests.simulation.campaign"]

@@ -8,7 +8,7 @@ from tests.simulation.web_services import simulate
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))]
+    "seed", [pytest.param(seed, marks=() if seed == 1 else pytest.mark.slow) for seed in range(40)]
 )
 def test_transactions_over_http_keep_their_promises(seed: int) -> None:
     simulate(seed)

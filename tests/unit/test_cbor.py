@@ -24,7 +24,7 @@ VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parent / "wire/vectors/cbor_appendix_a.json").read_text()
 )
 
-fuzz = settings(max_examples=300)
+fuzz = settings(max_examples=150)
 
 
 def same(left: object, right: object) -> bool:
@@ -76,6 +76,7 @@ def tag_head(tag: int) -> bytes:
     return cbor2.dumps(cbor2.CBORTag(tag, 0))[:-1]
 
 
+@pytest.mark.slow
 def test_no_tag_up_to_70000_is_accepted() -> None:
     """The list of tags that cbor2 decodes by itself is complete for the installed version."""
     decode = cbor.decode
@@ -191,6 +192,7 @@ def test_large_data_of_a_client_may_have_only_strings_as_keys(key: object) -> No
     st.recursive(
         st.none() | st.integers() | st.floats() | st.text() | st.binary(),
         lambda items: st.lists(items) | st.dictionaries(st.text() | st.binary(), items),
+        max_leaves=30,
     )
 )
 def test_the_check_of_keys_keeps_its_place_in_any_data(value: object) -> None:

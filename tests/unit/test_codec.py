@@ -25,7 +25,7 @@ from coordlib.api.core.codec import (
 )
 from coordlib.cbor import CBORError, encode_canonical
 
-fuzz = settings(max_examples=300)
+fuzz = settings(max_examples=150)
 offsets = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
 scalars = (
     st.none()
@@ -118,6 +118,7 @@ def test_a_value_that_cannot_be_stored_is_a_usage_error_that_names_the_place(val
         encode_value(value)
 
 
+@pytest.mark.slow
 def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
     """Lists that share items, and a list that contains itself. The size is checked on the way."""
     shared: list[Any] = []

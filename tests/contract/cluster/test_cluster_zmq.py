@@ -29,6 +29,7 @@ def test_reads_see_all_earlier_writes_of_every_node(trio: Trio) -> None:
             assert trio.nodes["n2"].lock("a").acquire(timeout=0) is None
 
 
+@pytest.mark.slow
 def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(trio: Trio) -> None:
     """The requests are made by hand, because the API refuses most of them."""
     node = trio.nodes["n1"]._node
@@ -147,6 +148,7 @@ def test_a_request_without_a_quorum_ends_at_its_deadline(make_trio: Callable[...
         node.map("m").get("k")
 
 
+@pytest.mark.slow
 def test_everybody_says_why_there_is_no_leader(
     trio: Trio, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -143,6 +143,7 @@ def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
     assert nth > 30
 
 
+@pytest.mark.slow
 def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> None:
     """It interrupts a write at each line. At some of them, the write has the lock that the node thread needs."""
     with coordlib.local() as member:
@@ -210,6 +211,7 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
     assert noted == [number]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # Python itself loses it
 def test_an_interrupted_first_use_does_no_harm_to_the_next() -> None:
     """A signal handler raises KeyboardInterrupt at one point after the other. Then the handle works."""

@@ -157,6 +157,7 @@ def test_a_killed_member_is_started_again(
     assert len(logged(caplog, "member.failed")) == 1
 
 
+@pytest.mark.slow
 def test_a_handle_reports_the_end_of_a_member_that_a_killed_one_has_started(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -238,6 +239,7 @@ def test_a_removed_lock_does_no_harm_to_the_log_of_a_running_member(
         cluster.map("m")["k"] = 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_left_empty", [False, True], ids=["removed", "emptied"])
 def test_an_automatic_restart_forms_no_cluster(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture, is_left_empty: bool
@@ -287,6 +289,7 @@ def test_corruption_is_reported_once_and_not_retried(
             handle.close(timeout=0)
 
 
+@pytest.mark.slow
 def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -351,6 +354,7 @@ def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., 
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_a_log_handler_that_hangs_delays_no_callback(make_trio: Callable[..., Trio]) -> None:
     """The application's log file may be on the disk that hangs."""
     trio = make_trio(election_timeout=(0.3, 0.6))
@@ -436,6 +440,7 @@ def test_a_handle_of_another_user_makes_no_files(
         guest.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("with_address", "is_shell_first"),
     [({"service"}, False), ({"service"}, True), (set(), False), ({"service", "shell"}, False)],
@@ -502,6 +507,7 @@ print("the child serves", flush=True)
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
     """It has inherited SQLite's notes of the parent's locks."""
     with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
@@ -563,6 +569,7 @@ def test_the_working_directory_does_no_harm_to_the_members_process(
         assert program.line() == "started"
 
 
+@pytest.mark.slow
 def test_an_application_that_was_killed_while_it_waited_starts_again(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -771,6 +778,7 @@ def test_a_cluster_may_be_away_when_an_application_starts(
     assert not cluster.is_ready()
 
 
+@pytest.mark.slow
 def test_cluster_objects_that_pile_up_are_reported_and_closed_ones_are_not(
     environment: dict[str, str],
 ) -> None:

@@ -170,7 +170,7 @@ def test_a_lease_whose_reply_was_lost_is_released_again() -> None:
         sim.run_until(lambda: application.is_done, seconds=100)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_holders_never_overlap_and_their_tokens_rise_under_faults(seed: int) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         lease = cluster.lease("a")

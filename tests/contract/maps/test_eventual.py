@@ -258,6 +258,7 @@ def test_a_copy_is_not_used_after_its_node_has_stopped() -> None:
                     use()
 
 
+@pytest.mark.slow
 def test_writes_outlast_a_failed_start(tmp_path: Path) -> None:
     member = coordlib.Cluster(**single_member(tmp_path))
     with closing(client_of(member, start_timeout=0.1, request_timeout=0.1)) as client:
@@ -269,6 +270,7 @@ def test_writes_outlast_a_failed_start(tmp_path: Path) -> None:
             until(lambda: eventual(member).get("ada") == 1)
 
 
+@pytest.mark.slow
 def test_a_close_logs_that_it_could_not_deliver_writes(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

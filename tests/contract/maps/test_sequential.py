@@ -138,6 +138,7 @@ def test_many_maps_are_followed_together(cluster: coordlib.Cluster) -> None:
         assert each["name"] == each.name
 
 
+@pytest.mark.slow
 def test_no_write_waits_for_a_heartbeat() -> None:
     """In simulated time: beside the leader, beside followers, and in a client."""
 

@@ -165,6 +165,7 @@ def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet:
     assert "unflushed writes may be lost" in str(member.events[-1])
 
 
+@pytest.mark.slow
 def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])

@@ -107,6 +107,7 @@ def test_a_crash_before_any_effect_loses_nothing_acknowledged() -> None:
     assert crash_at > 80
 
 
+@pytest.mark.slow
 def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged() -> None:
     """The process has left its writes in the page cache. Recovery must sync them before it removes or returns anything."""
     for crash_at, driver in enumerate(crashed_runs()):

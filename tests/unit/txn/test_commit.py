@@ -47,6 +47,7 @@ def test_two_branches_end_the_same_way(has_writes: bool) -> None:
     assert {"CommitResult", "TransactionAborted", "TransactionOutcomeUnknown", "NoneType"} <= set(seen)
 
 
+@pytest.mark.slow
 def test_one_branch_and_replicated_changes_end_the_same_way() -> None:
     """One database and a map."""
 

@@ -334,6 +334,7 @@ def test_unsupported_servers_are_refused(maria: Maria, version: str, message: st
         maria.begin(opened(MariaDB("stock", connect=connect)))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not GALERA.exists(), reason="Galera is not installed: apt-get install galera-4")
 def test_a_server_with_galera_is_refused() -> None:
     """It has no XA transactions. Before, every transaction failed."""

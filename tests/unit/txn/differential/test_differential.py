@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
+from itertools import product
 from typing import Any
 
 import httpx
@@ -141,8 +142,20 @@ def as_documented(own: Observation, mode: Mode) -> Observation:
     return expected
 
 
-@pytest.mark.parametrize("script", [successes, errors, burst])
-@pytest.mark.parametrize("application", APPLICATIONS)
+# `make test` runs each framework and each script at least once.
+QUICK = {
+    ("django-plain", successes),
+    ("django-atomic_requests", errors),
+    ("flask", burst),
+    ("fastapi-asyncpg", errors),
+}
+CASES = [
+    pytest.param(*case, marks=() if case in QUICK else pytest.mark.slow)
+    for case in product(APPLICATIONS, [successes, errors, burst])
+]
+
+
+@pytest.mark.parametrize(("application", "script"), CASES)
 def test_an_application_behaves_as_with_its_own_transactions(
     admin: psycopg.Connection[Any], application: str, script: Any
 ) -> None:
