@@ -75,6 +75,7 @@ def test_feature_flags_are_served_in_a_cut_off_data_centre() -> None:
     assert back.count("on for 50 %") == 3
 
 
+@pytest.mark.slow
 def test_presence_merges_what_both_sides_of_a_cut_have_written() -> None:
     """Users of the other side go offline meanwhile. But they stay in the room that they have entered."""
     _, cut, back = by_time("presence.py")
@@ -125,6 +126,7 @@ def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:
     assert solo.clusters["solo"].map("served")["count"] == 15
 
 
+@pytest.mark.slow
 def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
     """Eight forked processes mint ids, and two of them are killed."""
     out = run("worker_pool.py", **solo.environment)

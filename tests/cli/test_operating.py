@@ -107,6 +107,7 @@ def test_a_backup_passes_through_a_named_pipe(
         assert list(pieces.result())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("make", "reason"), [(os.pipe, "Broken pipe"), (os.openpty, "is a terminal")])
 def test_a_backup_fails_if_standard_output_cannot_take_it(
     cluster: coordlib.Cluster, make: Callable[[], tuple[int, int]], reason: str

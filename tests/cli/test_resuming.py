@@ -129,6 +129,7 @@ def sharded(tmp_path: Path) -> Iterator[Members]:
     members.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", range(2))
 def test_consumers_whose_shard_is_ahead_of_the_events_skip_no_new_one(sharded: Members, index: int) -> None:
     """Those with side effects go on. A view stops, and so does a group that is given a lost position."""

@@ -67,6 +67,7 @@ def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
         assert (status, output) == (124, "") and cluster.lock("a").info().owner in errors
 
 
+@pytest.mark.slow
 def test_failures_of_the_wrapper_have_their_own_exit_statuses(cluster: Cluster) -> None:
     assert finish("a", "--", "no-such-program")[0] == 127
     assert finish("a")[0] == finish("a" * 300, "--", "true")[0] == 125

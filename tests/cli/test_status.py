@@ -94,6 +94,7 @@ def test_a_wrong_secret_of_the_command_is_explained(cluster: Cluster, cli: Comma
     until(lambda: "COORDLIB_SECRET" in str(json.loads(cli("status --timeout 0.5 --json", 2))["problems"]))
 
 
+@pytest.mark.slow
 def test_a_wrong_secret_of_a_member_is_explained(environment: Members, cli: CommandLine) -> None:
     """The member does not start. The status of the others has the reason."""
     environment.close("c")
@@ -257,6 +258,7 @@ def test_arguments_of_serve_override_the_environment(tmp_path: Path, cli: Comman
         served.stop()
 
 
+@pytest.mark.slow
 def test_a_signal_stops_serve_during_its_start(tmp_path: Path, cli: CommandLine) -> None:
     """While it waits for the other members."""
     cli.use(Members(["a", "b"], tmp_path), "a")

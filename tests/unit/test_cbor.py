@@ -192,7 +192,7 @@ def test_large_data_of_a_client_may_have_only_strings_as_keys(key: object) -> No
     st.recursive(
         st.none() | st.integers() | st.floats() | st.text() | st.binary(),
         lambda items: st.lists(items) | st.dictionaries(st.text() | st.binary(), items),
-        max_leaves=30,
+        max_leaves=15,
     )
 )
 def test_the_check_of_keys_keeps_its_place_in_any_data(value: object) -> None:

@@ -98,6 +98,7 @@ asyncio.run(use_async(coordlib.connect_async(**options)))
         assert run(platform, tmp_path, "-c", USE + code) == "threads 1\ntasks 2\n"
 
 
+@pytest.mark.slow
 @BOTH
 def test_the_fixtures_of_the_pytest_plugin_work(platform: str, tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("""

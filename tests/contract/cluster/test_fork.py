@@ -139,6 +139,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.slow
 def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
     """The child holds neither the port nor the directory."""
     environment = environment_of(tmp_path / "d")

@@ -66,6 +66,7 @@ with cluster.lock("theirs") as grant:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", "thread"])
 def test_grants_survive_the_death_of_the_process_that_started_the_member(
     environment: dict[str, str], tmp_path: Path, isolation: str
@@ -268,6 +269,7 @@ def test_an_automatic_restart_forms_no_cluster(
         cluster.map("m")["k"] = 1
 
 
+@pytest.mark.slow
 def test_corruption_is_reported_once_and_not_retried(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -554,6 +556,7 @@ def test_serve_takes_the_member_over_and_keeps_it(
         cluster.map("m")["k"] = 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code",
     ["sys.path.remove(''); open('json.py', 'w').write('raise SystemExit')", "os.rmdir(os.getcwd())"],
@@ -630,6 +633,7 @@ print(imported)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", "thread"])
 def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], isolation: str) -> None:
     """A server that forks its workers meanwhile would leave them with half a module."""
@@ -669,6 +673,7 @@ os.wait()
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_inherits_watches_but_not_hosting(environment: dict[str, str]) -> None:
     """Its watches go on from the revision of its parent."""
     with Program(FORKED, environment) as program:
@@ -751,6 +756,7 @@ def test_other_settings_than_the_hosts_are_refused(environment: dict[str, str]) 
                 coordlib.Cluster.from_env({**environment, **changes}).start()
 
 
+@pytest.mark.slow
 def test_the_secret_can_be_changed_one_process_after_the_other(environment: dict[str, str]) -> None:
     """Those with the old one, and those with both, share the member."""
     both = {**environment, "COORDLIB_SECRET": f"{OTHER_SECRET},{SECRET}"}

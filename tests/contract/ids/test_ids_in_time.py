@@ -36,6 +36,7 @@ class Minted:
         assert len(set(self.ids)) == len(self.ids) > 0
 
 
+@pytest.mark.slow
 def test_windows_are_renewed_in_the_background_and_grow() -> None:
     """From 10 seconds to the wanted length. Only the first id waits."""
     minted = Minted()

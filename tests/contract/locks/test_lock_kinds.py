@@ -110,6 +110,7 @@ def test_a_reentrant_lock_does_not_admit_the_next_job_of_an_executor() -> None:
         assert pool.submit(second.acquire).result()
 
 
+@pytest.mark.slow
 def test_a_child_that_was_forked_inside_a_reentrant_lock_waits_for_it(tmp_path: Path) -> None:
     code = """
 with cluster.rlock("a") as outer:

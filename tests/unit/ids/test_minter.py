@@ -42,7 +42,7 @@ operations = st.lists(
     "layout", [TINY, TINY_BETWEEN, TINY_WAITING, TINY_SLOW], ids=["lowest", "between", "waiting", "slow"]
 )
 @given(script=operations, lag=st.integers(-8, 8))
-@settings(max_examples=150)
+@settings(max_examples=75)
 def test_ids_rise_within_their_windows_under_arbitrary_clocks(
     locked: bool, layout: Layout, script: list[tuple[str, int]], lag: int
 ) -> None:

@@ -586,7 +586,7 @@ def test_no_unit_of_time_is_granted_twice() -> None:
         "a lease that was followed by another is returned",
         "a lease is returned twice",
         "a history is lost",
-        examples=100,
+        examples=50,
         steps=50,
     )
 

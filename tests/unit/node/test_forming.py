@@ -308,6 +308,7 @@ def test_an_emptied_member_does_not_bootstrap_for_those_who_left_it_to_it() -> N
     assert not founders.clusters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 def test_a_lost_disk_or_a_shorter_list_does_not_keep_all_from_forming(seed: int) -> None:
     """

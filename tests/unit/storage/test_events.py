@@ -156,6 +156,7 @@ def test_random_runs_with_crashes_and_failures_lose_no_event_of_a_snapshot(seed:
     assert member.snapshots > 5
 
 
+@pytest.mark.slow
 def test_a_damaged_event_is_never_read() -> None:
     """Whichever byte of a file is changed: the events are right, or the storage says that it is damaged."""
     fs = SimulatedFileSystem()
