@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import stat
+import sys
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, closing, suppress
@@ -42,7 +43,7 @@ from coordlib.storage.shards import check_shards
 __all__ = ["run"]
 
 POLL_SECONDS: Final = 0.05
-STDIN, STDOUT = 0, 1
+STDIN, STDOUT, STDERR = 0, 1, 2
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -88,6 +89,14 @@ def _open_stream(path: str) -> BinaryIO | None:
             raise UsageError(
                 "standard output is a terminal, which would damage the backup. Redirect it to a file, and run `kubectl exec` "
                 "or `docker exec` without -t"
+            )
+        if (
+            sys.stderr is not None
+            and os.path.sameopenfile(STDOUT, STDERR)
+            and not _names_descriptor(os.devnull, STDOUT)
+        ):
+            raise UsageError(
+                "standard error goes to the same place as standard output, so messages would damage the backup. Remove 2>&1"
             )
         return open(STDOUT, "wb", closefd=False)
     if os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode):

@@ -16,4 +16,5 @@ def show(*lines: object, flush: bool = False) -> None:
 
 def show_error(message: str) -> None:
     """Print a message, which may have several lines, to standard error."""
-    print(printable_lines(message), file=sys.stderr)
+    if sys.stderr is not None:  # if it is closed, `print` would fall back to standard output
+        print(printable_lines(message), file=sys.stderr)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -118,6 +119,15 @@ def test_a_backup_fails_if_standard_output_cannot_take_it(
             reader.close()
         ended = subprocess.run([*COMMAND, "backup", "-"], stdout=writer, stderr=subprocess.PIPE, check=False)
     assert ended.returncode == 2 and reason in ended.stderr.decode()
+
+
+@pytest.mark.parametrize(("redirection", "code"), [("2>&-", 0), ("2>&1", 2)])
+def test_no_message_ends_up_inside_a_streamed_backup(
+    cluster: coordlib.Cluster, tmp_path: Path, redirection: str, code: int
+) -> None:
+    line = f"{shlex.join(COMMAND)} backup - >backup {redirection}"
+    assert subprocess.run(line, shell=True, cwd=tmp_path, check=False).returncode == code
+    assert code or list(read_backup(str(tmp_path / "backup")))
 
 
 def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Path) -> None:
