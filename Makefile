@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 LOG ?=
 WITH_LOG := $(if $(LOG),--log $(LOG))
 
-# SHARDS=4 runs demo or kill9 with so many shards, and test with four.
+# SHARDS=4 runs demo or kill9 with that number of shards, and test with four.
 SHARDS ?=
 WITH_SHARDS := $(if $(SHARDS),--shards $(SHARDS))
 

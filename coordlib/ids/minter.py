@@ -220,8 +220,8 @@ class Minter:
     """
     A thread-safe source of ids for one process, which mints from the time windows that it is given.
 
-    Id time starts at the granted time and advances with the clock. The ids of one minter are strictly increasing: if
-    one call returns before another starts, its ids are smaller.
+    The timestamp inside the ids starts at the time that the cluster granted, and advances with the local clock. The ids
+    of one minter are strictly increasing: if one call returns before another starts, its ids are smaller.
 
     Args:
         layout: The bit layout of the ids.

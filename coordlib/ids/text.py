@@ -4,7 +4,7 @@ Conversion of ids to and from text. Each format has a fixed width, so the string
 =========  ======  =======================================  ==============================================
 format     length  alphabet, in ASCII order                 intended for
 =========  ======  =======================================  ==============================================
-base32     13      0-9 A-Z without I, L, O, U (Crockford)   people: can be read aloud; ignores case
+base32     13      0-9 A-Z without I, L, O, U (Crockford)   people: can be read aloud
 base62     11      0-9 A-Z a-z                              URLs; needs a case-sensitive order
 hex        16      0-9 a-f                                  machines
 =========  ======  =======================================  ==============================================

@@ -396,7 +396,7 @@ def condition(number: int) -> Callable[[Callable[Concatenate[K, P], bool]], Decl
 
 def write(number: int) -> Callable[[Callable[Concatenate[K, Any, P], None]], Declared[P, None]]:
     """
-    Return a decorator that registers a method as the transaction write with this number.
+    Return a decorator that registers a method as a write that transactions can make. `number` identifies it in the log.
 
     The method adds to the pending changes, which it receives as its first argument. See `Kind.change`.
     """

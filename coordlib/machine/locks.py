@@ -157,7 +157,7 @@ class LockState:
         return next(iter(self.waiters), None)
 
     def has_room(self, permits: int) -> bool:
-        """Return True if one more holder is allowed, both by `permits` and by the permits of every current holder."""
+        """Return True if there are fewer holders than the smallest limit that any of them, or the new request, has set."""
         return len(self.holders) < min([permits, *self.permits])
 
     def add(self, acquisition: AcquisitionRecord) -> None:
@@ -391,7 +391,7 @@ class Locks(Kind):
         if holder is None or holder.until_ms or holder.token != token:
             present = 0 if holder is None or holder.until_ms else holder.token
             raise StaleGrant(
-                f"token {token} is not that of the lock's holder ({present or 'nobody'}): refused",
+                f"token {token} was refused, because the lock's current token is {present or None}",
                 lock=lock,
                 token=token,
                 holder_token=present,

@@ -157,7 +157,7 @@ class _Site:
                 503, "the member does not answer" if "client" in status else "the node does not answer"
             )
         if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
-            return _text(503, "no contact to a leader")
+            return _text(503, "no contact with a leader")
         is_current = all(shard.get("is_current", True) for shard in shards)
         return _text(200, "ok") if is_current else _text(503, "the member is catching up")
 

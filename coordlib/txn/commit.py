@@ -229,7 +229,10 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
 
 def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     """
-    Check the transaction's locks just before it commits, and pin the locks that the decision itself will not pin.
+    Check that the transaction still holds its locks, just before it commits.
+
+    A lock must not pass to its next holder while a branch is unfinished. The decision ensures that for the locks on its
+    own shard, so only the locks on other shards are pinned here.
 
     Raises:
         TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.

@@ -404,7 +404,7 @@ class WriteBuffer:
         return list(self._read_conditions())[failed]
 
     def _read_conditions(self) -> dict[Part, Part]:
-        """Return, for each read, the condition that its result still holds."""
+        """Map each read to the check that the commit makes to confirm that its result has not changed."""
         found: dict[Part, Part] = {scan: condition for scan, (_, condition) in self._scans.items()}
         found |= {
             Maps.get_versioned.part(name, key): Maps.key_is_at.part(name, key, mod)

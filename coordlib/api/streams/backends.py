@@ -195,8 +195,9 @@ class TransactionStreams(ReplicatedStreams):
 
     def _version_gen(self, question: Part) -> OpGen[tuple[int, int]]:
         """
-        Return the stream's `version` and `deleted`, as in `Page`, ignoring the events that this transaction has
-        buffered.
+        Run the query `question`, and return the stream's `version` and `deleted` fields (see `Page`).
+
+        Events that this transaction has only buffered are not counted.
         """
         _, name, *_ = question
         version, deleted, *_ = yield from self._buffer.ask_gen(
