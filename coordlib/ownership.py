@@ -81,7 +81,7 @@ def check_directory(path: str) -> None:
         raise PermissionError(
             errno.EPERM,
             f"{existing} belongs to the user {describe_user(status.st_uid)}, who could not use files that root creates "
-            f"there. Run this as that user. Only if the service itself runs as root, run {remedy} first",
+            f"there. Run this as that user. Only if the service itself runs as root, choose another path or run {remedy} first",
         )
     check_not_planted(path)
 

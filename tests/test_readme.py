@@ -55,7 +55,7 @@ def test_the_two_services_commit_together_from_separate_processes(tmp_path: Path
                 cursor = connection.execute(sql)
                 return cursor.fetchall() if cursor.description else []
 
-        for database, create_table in re.findall(r"psql (\w+) -c '(.*)'", README):
+        for database, create_table in re.findall(r"psql (\w+) -c '(CREATE .*)'", README):
             query("postgres", f"CREATE DATABASE {database}")
             query(database, create_table)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
@@ -71,7 +71,7 @@ def test_the_two_services_commit_together_from_separate_processes(tmp_path: Path
                 subprocess.run(
                     [sys.executable, "orders.py"], cwd=tmp_path, env=environment, timeout=60, check=True
                 )
-                ((order, customer),) = query("orders", "TABLE orders")
+                ((order, customer),) = query("sales", "TABLE orders")
                 until(lambda: query("billing", "TABLE charges") == [(order, 250)])
                 assert customer == "ada"
             finally:

@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -112,10 +113,11 @@ def create_databases(server: PostgreSQLServer, stock: Mapping[str, int]) -> None
     with psycopg.connect(server.dsn(), autocommit=True) as connection:
         connection.execute("CREATE DATABASE orders")
         connection.execute("CREATE DATABASE inventory")
-    variables = {**database_variables(server), "COORDLIB_LOCAL_DIR": str(server.directory / "cluster")}
-    for command in ("shop.orders", "django migrate --verbosity 0"):
-        if Program(command, 0, variables).start().wait():
-            raise RuntimeError(f"{command} failed")
+    with tempfile.TemporaryDirectory() as directory:
+        variables = {**database_variables(server), "COORDLIB_LOCAL_DIR": directory}
+        for command in ("shop.orders", "django migrate --verbosity 0"):
+            if Program(command, 0, variables).start().wait():
+                raise RuntimeError(f"{command} failed")
     with psycopg.connect(server.dsn("inventory")) as connection:
         connection.cursor().executemany("INSERT INTO inventory_stock VALUES (%s, %s)", stock.items())
 
