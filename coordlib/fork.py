@@ -15,16 +15,18 @@ from __future__ import annotations
 import logging  # noqa: F401
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib.errors import ConfigError
 
 __all__ = [
     "PerProcess",
     "Process",
+    "connecting",
     "importing",
     "importing_extra",
     "keep",
@@ -35,6 +37,9 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+CONNECTING_SECONDS_MAX: Final = 2.0
+"""A connection attempt that has taken this long is waiting for the network, so a fork no longer waits for it."""
 
 
 class Process:
@@ -67,6 +72,9 @@ _current = Process(os.getpid())
 _registered: weakref.WeakSet[_Inherited] = weakref.WeakSet()
 _kept: weakref.WeakSet[object] = weakref.WeakSet()
 _entering: dict[int, threading.RLock] = {}  # by process id, because an inherited lock may never be released
+_connecting: dict[
+    threading.Event, float
+] = {}  # the attempts in progress, each with the time until which forks wait
 
 starting = threading.RLock()
 """
@@ -154,6 +162,23 @@ def importing_extra(extra: str) -> Iterator[None]:
         raise ConfigError(f"{error.name} is not installed: pip install 'coordlib[{extra}]'") from error
 
 
+@contextmanager
+def connecting() -> Iterator[None]:
+    """
+    Make forks wait while the block connects to a database, for up to `CONNECTING_SECONDS_MAX`.
+
+    Recovery connects in the background, also in a server that is about to fork its workers. A driver holds locks of OpenSSL
+    and of the resolver at that time, and a child that inherits one of them hangs at its own first connection.
+    """
+    is_done = threading.Event()
+    try:
+        _connecting[is_done] = time.monotonic() + CONNECTING_SECONDS_MAX
+        yield
+    finally:
+        _connecting.pop(is_done, None)
+        is_done.set()
+
+
 def _enter_child(*, starts_program: bool = False) -> None:
     """Run the fork hooks in a new child process. If other threads call this at the same time, they wait until it is done."""
     global _current
@@ -162,6 +187,7 @@ def _enter_child(*, starts_program: bool = False) -> None:
         if abs(_current.pid) == pid:
             return  # another thread has run them, or the caller is a hook
         _current = Process(-pid, starts_program=starts_program)
+        _connecting.clear()
         with ExitStack() as hooks:  # a failing hook does not prevent the others from running
             hooks.callback(setattr, _current, "pid", pid)
             for owner in _take_all(_registered):
@@ -179,6 +205,8 @@ def _take_all(owners: weakref.WeakSet[T]) -> list[T]:
 
 
 def _before_fork() -> None:
+    for is_done, deadline in _connecting.copy().items():
+        is_done.wait(deadline - time.monotonic())
     starting.acquire()
     importing.acquire()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
@@ -107,3 +108,23 @@ def test_only_a_child_that_starts_a_program_keeps_the_lock_of_a_directory(tmp_pa
     with fork.starting:
         in_child(lambda: os.fstat(descriptor))
     lock.release()
+
+
+def test_a_fork_waits_for_a_thread_that_is_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fork, "CONNECTING_SECONDS_MAX", 60)
+    library_lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
+    os.register_at_fork(before=is_forking.set)  # the latest hook runs first
+
+    def connect() -> None:
+        with fork.connecting(), library_lock:
+            has_lock.set()
+            is_forking.wait()
+
+    def check() -> None:
+        assert not library_lock.locked()
+
+    thread = threading.Thread(target=connect)
+    thread.start()
+    has_lock.wait()
+    in_child(check)
+    thread.join()

@@ -484,7 +484,9 @@ class PooledResource(ResourceBase, Generic[C, B]):
                     raise
             except UsageError:
                 pass  # a thread began a statement on it just as the previous transaction ended
-        return self._use(self._connect(), use)
+        with fork.connecting():
+            connection = self._connect()
+        return self._use(connection, use)
 
     def _use(self, connection: C, use: Callable[[C], T]) -> T:
         try:
