@@ -8,6 +8,7 @@ coordlib from importing any framework.
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
 __all__ = ["Framework", "frameworks"]
@@ -19,6 +20,9 @@ class Framework(Protocol):
 
     def explain_rollback(self) -> str:
         """Return an explanation if the framework has marked the current request for rollback outside any branch, or ""."""
+
+    def outside_request(self) -> AbstractContextManager[None]:
+        """Return a context in which an outcome hook's statements commit at once, instead of with the caller's request."""
 
     def release_thread(self) -> None:
         """Close the current thread's connection after it has run a hook, because no end of a request will close it."""

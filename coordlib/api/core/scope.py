@@ -19,7 +19,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar, Token
 from enum import Enum, auto
 from functools import partial
@@ -206,7 +206,10 @@ class Scope:
 
     def _call_blocking(self, hook: Hook) -> object:
         try:
-            return hook()
+            with ExitStack() as stack:
+                for framework in () if self.is_open else frameworks:
+                    stack.enter_context(framework.outside_request())
+                return hook()
         finally:
             if threading.current_thread() is not self._thread:
                 for framework in frameworks:

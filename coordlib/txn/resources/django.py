@@ -15,7 +15,7 @@ import asyncio
 import re
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final
@@ -168,6 +168,16 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             return f"the request was marked for rollback in {self.alias!r}. {_DECORATOR_ORDER}"
         return ""
 
+    def outside_request(self) -> AbstractContextManager[None]:
+        """See `Framework`. A request with uncommitted work cannot be suspended, so the hook becomes part of it."""
+        connection = Connection.of_thread(self.alias)
+        is_in_request = connection.is_in_view and connection.depth == 1 and connection.owner is None
+        # The hook must run even if the connection is broken.
+        with suppress(db.Error):
+            if is_in_request and self.driver in _MUST_CONTINUE and self._end_empty_request(connection):
+                return connection.suspending_request()
+        return nullcontext()
+
     def release_thread(self) -> None:
         """Close the current thread's database connection, unless a branch is using it."""
         if (connection := Connection.of_thread(self.alias)).owner is None:
@@ -277,23 +287,28 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
                 f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: begin the "
                 "transaction first, or remove that block"
             )
-        if not (connection.has_changes or connection.needs_rollback):
-            adapter, driver = self.adapter, connection.driver_connection
-            with connection.internal_use(), _watching(adapter, driver):
-                if self.driver == "psycopg" and driver.info.transaction_status.name == "IDLE":
-                    return
-                with driver.cursor() as cursor:
-                    cursor.execute(_MUST_CONTINUE[self.driver])
-                    (must_continue,) = cursor.fetchone()
-                if not must_continue:
-                    driver.commit()
-                    return
-        raise UsageError(
-            f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, changed a "
-            "local setting or read from a snapshot, so this transaction cannot take its place. Move that work inside this "
-            "transaction, for example by decorating the view with @cluster.transactional, or decorate the view with "
-            f"@transaction.non_atomic_requests(using={self.alias!r})"
-        )
+        if not self._end_empty_request(connection):
+            raise UsageError(
+                f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, changed a "
+                "local setting or read from a snapshot, so this transaction cannot take its place. Move that work inside this "
+                "transaction, for example by decorating the view with @cluster.transactional, or decorate the view with "
+                f"@transaction.non_atomic_requests(using={self.alias!r})"
+            )
+
+    def _end_empty_request(self, connection: Connection) -> bool:
+        """End the request's database transaction and return True, unless it has work or a snapshot that must be kept."""
+        if connection.has_changes or connection.needs_rollback:
+            return False
+        adapter, driver = self.adapter, connection.driver_connection
+        with connection.internal_use(), _watching(adapter, driver):
+            if self.driver == "psycopg" and driver.info.transaction_status.name == "IDLE":
+                return True
+            with driver.cursor() as cursor:
+                cursor.execute(_MUST_CONTINUE[self.driver])
+                (must_continue,) = cursor.fetchone()
+            if not must_continue:
+                driver.commit()
+            return not must_continue
 
 
 class DjangoBranch(OrmBranch[Django]):

@@ -168,6 +168,27 @@ class Connection:
             self.is_internal = False
             self._swap(blocks)
 
+    @contextmanager
+    def suspending_request(self) -> Iterator[None]:
+        """Run the block in autocommit mode, although `ATOMIC_REQUESTS` is in effect. No database transaction may be open."""
+        wrapper = self.wrapper
+        request = self._swap(_Transaction(False, [], [], []))
+        self.is_in_view = False
+        try:
+            wrapper.set_autocommit(True)
+            yield
+        finally:
+            try:
+                wrapper.set_autocommit(False)
+            except BaseException:
+                request = request._replace(
+                    needs_rollback=True
+                )  # the rest of the view must not commit piecemeal
+                raise
+            finally:
+                self.is_in_view = True
+                self._swap(request)
+
     def _swap(self, new: _Transaction) -> _Transaction:
         old = _Transaction(*(getattr(self.wrapper, name) for name in _Transaction._fields))
         vars(self.wrapper).update(new._asdict())

@@ -355,6 +355,31 @@ def test_a_request_that_is_marked_for_rollback_without_a_lookup_aborts_its_trans
     assert "k" not in cluster.map("m")
 
 
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_the_writes_of_hooks_do_not_depend_on_the_rest_of_an_atomic_request(
+    cluster: coordlib.Cluster, register: Register, is_committed: bool
+) -> None:
+    def view() -> None:
+        with contextlib.suppress(TransactionAborted), cluster.transaction() as tx:
+            add("body")
+            for hook in (
+                lambda: add("hook"),
+                lambda: add("hook"),
+                cluster.transactional(lambda: add("last")),
+            ):
+                (tx.on_commit if is_committed else tx.on_abort)(hook)
+            if not is_committed:
+                tx.doom()
+        add("undone")
+        raise RuntimeError
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(RuntimeError):
+        serve(view)
+    assert rows() == ["body"] * is_committed + ["hook", "last"]
+    assert connection.get_autocommit()
+
+
 def _write_unseen() -> None:
     connection.connection.execute("INSERT INTO django_row VALUES ('unseen')")
 
