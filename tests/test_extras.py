@@ -65,7 +65,7 @@ def distributions() -> dict[str, set[str]]:
 
 
 def test_each_extra_for_users_is_tried() -> None:
-    assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs"}
+    assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs", "release"}
 
 
 @pytest.mark.slow

@@ -134,8 +134,8 @@ def test_the_presets() -> None:
     [
         ({"time_bits": 42}, "use at most 41 time_bits"),
         ({"sequence_bits": 32, "worker_bits": 32}, "use fewer sequence_bits and worker_bits"),
-        ({"time_bits": 0}, "41 of 1 ms"),
-        ({"sequence_bits": -1}, "12 are 4096"),
+        ({"time_bits": 0}, "41 bits of 1 ms"),
+        ({"sequence_bits": -1}, "12 bits give 4096"),
         ({"worker_bits": 33}, "10 are 1024"),
         ({"worker_bits": True}, "10 are 1024"),
         ({"unit_ms": 0}, "1 is usual"),

@@ -519,7 +519,7 @@ def test_an_invalid_answer_is_refused() -> None:
     check_answer(CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX))
     with pytest.raises(UsageError, match="at most"):
         check_answer(CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX + 1))
-    with pytest.raises(UsageError, match="statuses"):
+    with pytest.raises(UsageError, match="status of an answer"):
         check_answer(7, b"")
 
 
