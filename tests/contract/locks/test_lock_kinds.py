@@ -99,7 +99,6 @@ def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(
     asyncio.run(hold())
 
 
-@pytest.mark.threads_only("threading.Condition takes a plain lock")
 def test_a_reentrant_lock_does_not_admit_the_next_job_of_an_executor() -> None:
     with coordlib.local() as cluster, ThreadPoolExecutor(1) as pool:
         first, second = cluster.rlock("a"), cluster.rlock("a")
@@ -125,6 +124,7 @@ os.wait()
         assert program.process.wait() == 0
 
 
+@pytest.mark.threads_only("threading.Condition takes a plain lock")
 def test_a_condition_restores_the_blocks_of_every_reentrant_lock_object(cluster: coordlib.Cluster) -> None:
     with cluster.rlock("a"):
         with (condition := threading.Condition(cluster.rlock("a"))):  # type: ignore[arg-type]
