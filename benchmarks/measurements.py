@@ -185,7 +185,7 @@ def _imports(stage: Stage) -> list[Side]:
 
 
 def _transfers(threads: int, stage: Stage, *, has_etcd: bool = False) -> list[Side]:
-    # Justification: only these workers should load psycopg.
+    # Imported here, because only these workers should load psycopg.
     from benchmarks.transfers import ByHand, InTransaction, create_accounts
 
     dsns = [
@@ -201,7 +201,7 @@ def _transfers(threads: int, stage: Stage, *, has_etcd: bool = False) -> list[Si
 
 
 def _orders(other_way: str, stage: Stage) -> list[Side]:
-    # Justification: needs the web frameworks of the shop.
+    # Imported here, because it needs the web frameworks of the shop.
     from benchmarks.shop import open_shop
 
     order = stage.enter_context(open_shop(stage.directory))

@@ -390,8 +390,9 @@ class MemberSettings:
 
     def _check_for_etcd(self) -> None:
         """
-        Validate the settings of a member whose log is in etcd. If `node` and `members` are empty, the driver fills them
-        in.
+        Validate the settings of a member whose log is in etcd.
+
+        `node` and `members` may be empty, in which case they are filled in when the member starts.
         """
         EtcdAddress.parse(self.log, self.cluster)
         if self.data_dir is not None or self.bootstrap:
@@ -425,8 +426,9 @@ class MemberSettings:
 
     def with_directory(self) -> MemberSettings:
         """
-        Return the settings to start the member with. If the log is in etcd, create the temporary directory and record
-        its path.
+        Return these settings with the member's runtime directory filled in, creating the directory if necessary.
+
+        Only a member whose log is in etcd needs this temporary directory. Other settings are returned unchanged.
         """
         return replace(self, runtime_dir=self._find_runtime_dir(create=True)) if self.log else self
 
@@ -492,8 +494,9 @@ class MemberSettings:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings:
     """
-    The configuration of a client, which has no vote or disk. It starts with some members' endpoints and discovers the
-    rest.
+    The configuration of a client, which is a node that neither votes nor stores the log.
+
+    A client needs the endpoint of at least one member, and discovers the other members from there.
     """
 
     cluster: str
@@ -516,8 +519,9 @@ class ClientSettings:
 
     def for_shard(self, index: int, count: int) -> ClientSettings:
         """
-        Return the settings for a client of shard `index`. `endpoints` must be the members' base ports, not local
-        sockets.
+        Return the settings for a client of shard `index` out of `count`.
+
+        `self.endpoints` must contain the members' base ports, not local sockets.
         """
         endpoints = tuple(endpoint_of(endpoint, index) for endpoint in self.endpoints)
         return replace(self, endpoints=endpoints, group=group_of(index, count))

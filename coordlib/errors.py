@@ -213,8 +213,7 @@ class PermissionDenied(DefiniteError):
     """
     The client key does not permit this operation.
 
-    `key` is the name of the key, and `operation` is what was refused. Nothing was changed. Use a key with a higher
-    role.
+    `key` is the name of the key, and `operation` is what was refused. Nothing was changed. Use a key with a higher role.
     """
 
     code = "permission-denied"
@@ -279,8 +278,7 @@ class RevisionCompacted(DefiniteError):
     """
     The requested revision, position or version is no longer available.
 
-    It has either been compacted, or was lost when a backup was restored. `oldest` is the next one that is still
-    available.
+    It has either been compacted, or was lost when a backup was restored. `oldest` is the next one that is still available.
     """
 
     code = "compacted"
@@ -441,7 +439,7 @@ class HeuristicOutcome(IndeterminateError):
 
 class VoteMissing(IndeterminateError):
     """
-    The response from a callee did not include a vote.
+    An application that was called inside a transaction responded without a vote on whether to commit.
 
     The transaction, which `gtid` identifies, is aborted, but the callee may have committed its work independently.
     """
@@ -486,13 +484,12 @@ class ValueUnreadable(CoordError):
     """
     A stored value does not match the `value_type` or the codec of its map.
 
-    `map` and `key` identify the entry, and `value` is the stored value without type conversion. A read that raises this
-    error has changed nothing. `pop()`, `popitem()` and `setdefault()` have taken effect, and only their result could
-    not be converted. A write raises it, and writes nothing, if it would erase fields that only another version of the
-    class defines.
+    `map` and `key` identify the entry, and `value` is the stored value without type conversion. A read that raises this error
+    has changed nothing. `pop()`, `popitem()` and `setdefault()` have taken effect, and only their result could not be
+    converted. A write raises it, and writes nothing, if it would erase stored fields that this version of the value's class
+    does not define.
 
-    A service call raises it if the result does not match the caller's annotation. In that case the call has been
-    executed.
+    A service call raises it if the result does not match the caller's annotation. In that case the call has been executed.
     """
 
     code = "value-unreadable"
@@ -524,8 +521,9 @@ class AuthenticationError(ProtocolError):
 
 class FatalError(CoordError):
     """
-    The node has stopped to avoid returning incorrect results. Fix the cause given in the message, then restart the
-    process.
+    The node has stopped to avoid returning incorrect results.
+
+    Fix the cause given in the message, then restart the process.
     """
 
     code = "fatal"

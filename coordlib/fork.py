@@ -39,7 +39,7 @@ __all__ = [
 T = TypeVar("T")
 
 CONNECTING_SECONDS_MAX: Final = 2.0
-"""A connection attempt that has taken this long is waiting for the network, so a fork no longer waits for it."""
+"""The longest that a fork waits for a connection attempt. A slower attempt is assumed to be waiting for the network."""
 
 
 class Process:
@@ -72,22 +72,21 @@ _current = Process(os.getpid())
 _registered: weakref.WeakSet[_Inherited] = weakref.WeakSet()
 _kept: weakref.WeakSet[object] = weakref.WeakSet()
 _entering: dict[int, threading.RLock] = {}  # by process id, because an inherited lock may never be released
-_connecting: dict[
-    threading.Event, float
-] = {}  # the attempts in progress, each with the time until which forks wait
+# The connection attempts in progress, each with the time until which forks wait for it.
+_connecting: dict[threading.Event, float] = {}
 
 starting = threading.RLock()
 """
 Held while a thread starts a subprocess.
 
-Forks wait for this lock, because the child would otherwise inherit a pipe, and the thread would block until that child
-exits.
+Forks wait for this lock, because the child would otherwise inherit a pipe, and the thread would block until that child exits.
 """
 
 importing = threading.RLock()
 """
-Held during the few imports that coordlib defers: extras, database drivers and the code of a member. A fork waits for them,
-because a child that inherits a half-imported module hangs as soon as it needs that module.
+Held during coordlib's deferred imports of extras, database drivers and member code.
+
+Forks wait for this lock, because a child that inherits a half-imported module hangs as soon as it needs that module.
 """
 
 
@@ -99,7 +98,7 @@ def process() -> Process:
 
 
 class PerProcess(Generic[T]):
-    """Holds a separate value for each process. A forked child creates its own value on its first call to `get`."""
+    """A container with a separate value for each process. A forked child creates its own on its first call to `get`."""
 
     __slots__ = ("_make", "_values")
 
@@ -131,8 +130,9 @@ def register(owner: _Inherited, *, is_kept: bool = True) -> None:
 
 def keep(owner: object) -> None:
     """
-    Prevent `owner` from being finalised in forked children, even at interpreter exit. The parent holds only a weak
-    reference.
+    Prevent `owner` from being finalised in forked children, even at interpreter exit.
+
+    This does not keep `owner` alive in the parent, which holds only a weak reference to it.
 
     Closing inherited ZeroMQ objects would wait for threads that the child does not have, and SQLite would delete the
     parent's write-ahead log.
@@ -165,10 +165,10 @@ def importing_extra(extra: str) -> Iterator[None]:
 @contextmanager
 def connecting() -> Iterator[None]:
     """
-    Make forks wait while the block connects to a database, for up to `CONNECTING_SECONDS_MAX`.
+    Delay any fork, for up to `CONNECTING_SECONDS_MAX`, while the `with` block connects to a database.
 
-    Recovery connects in the background, also in a server that is about to fork its workers. A driver holds locks of OpenSSL
-    and of the resolver at that time, and a child that inherits one of them hangs at its own first connection.
+    Recovery connects in the background, even in a server that is about to fork its workers. While connecting, a driver holds
+    locks in OpenSSL and the DNS resolver. A child that inherits one of those locks hangs when it first connects.
     """
     is_done = threading.Event()
     try:
@@ -185,7 +185,7 @@ def _enter_child(*, starts_program: bool = False) -> None:
     pid = os.getpid()
     with _entering.setdefault(pid, threading.RLock()):
         if abs(_current.pid) == pid:
-            return  # another thread has run them, or the caller is a hook
+            return  # another thread has run the hooks, or the caller is itself a hook
         _current = Process(-pid, starts_program=starts_program)
         _connecting.clear()
         with ExitStack() as hooks:  # a failing hook does not prevent the others from running

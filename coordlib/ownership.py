@@ -45,7 +45,11 @@ def chown_command(path: str, uid: int) -> str:
 
 
 def chown_advice(error: OSError, directory: str) -> str:
-    """Return advice to append to the message of `error` if it was caused by another user's file, or else an empty string."""
+    """
+    Return a hint to run `chown` if `error` was caused by a file that another user owns, or "" otherwise.
+
+    The hint is meant to be appended to an error message.
+    """
     if error.errno != errno.EACCES or not HAS_USER_IDS:
         return ""
     path = os.path.abspath(error.filename or directory)
@@ -128,10 +132,10 @@ def _foreign_parts(path: str, links_left: int = 8) -> Iterator[tuple[Path, os.st
 
 def private_directory(stem: str, *, create: bool) -> str:
     """
-    Return this user's private directory among `stem`, `stem-1`, `stem-2` and so on, skipping names taken by other
-    users.
+    Return the path of a directory that only the current user can access.
 
-    An existing directory is preferred, so that this user's processes agree even after an earlier name has become free.
+    The path is `stem`. If another user has taken that name, it is `stem-1`, `stem-2` and so on. An existing directory is
+    preferred, so that this user's processes agree even after an earlier name has become free.
 
     Args:
         create: Create the directory now, before another user can. Errors are ignored here, and surface when it is used.

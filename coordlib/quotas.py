@@ -33,7 +33,7 @@ REMEDIES: Final = {
 """
 Advice for each shared limit. The other limits apply to a single value, request or session, or evict the oldest data.
 
-Disk: these texts appear in errors, which the replicated state stores as replies.
+These texts are stored on disk, because they appear in error replies that the replicated state keeps.
 """
 
 

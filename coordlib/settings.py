@@ -2,8 +2,7 @@
 The table of all settings, and the code that reads them from arguments, a TOML file and the environment.
 
 The sources take precedence in that order, and command-line options count as arguments. This module only converts
-values, which the classes in `coordlib.config` then validate. `local_dir` replaces all the settings that identify a
-cluster.
+values, which the classes in `coordlib.config` then validate. `local_dir` replaces all the settings that identify a cluster.
 """
 
 from __future__ import annotations
@@ -69,8 +68,7 @@ class Setting(NamedTuple):
     """
     The definition of one setting.
 
-    Its key in `SETTINGS` is also its argument name and its TOML key. `option_of` and `variable_of` derive its other
-    names.
+    Its key in `SETTINGS` is also its argument name and its TOML key. `option_of` and `variable_of` derive its other names.
     """
 
     kind: SettingType
@@ -143,10 +141,10 @@ def load_member(
     environment: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """
-    Collect a member's settings from `arguments`, the TOML file `path` and the environment, as keyword arguments for
-    `Cluster`.
+    Return a member's settings as keyword arguments for `Cluster`.
 
-    Arguments that are None are ignored.
+    The settings come from `arguments`, the TOML file `path` and the environment, in that order of precedence. Arguments that
+    are None are ignored.
 
     Raises:
         ConfigError: A setting is missing, unknown or malformed, or a file cannot be read.
@@ -250,8 +248,9 @@ def _load(
 
 def _local_cluster(directory: str) -> dict[str, Any]:
     """
-    Return the settings of a single-member development cluster in `directory`, creating the directory and secret if
-    needed.
+    Return the settings of a single-member development cluster in `directory`.
+
+    The directory and the cluster's secret are created if they do not exist.
     """
     import tempfile  # only for development
 

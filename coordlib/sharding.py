@@ -1,7 +1,8 @@
 """
 The mapping from names to shards, and from shards to endpoints and directories. See docs/internals/adr/0015-shards.md.
 
-Wire, Disk: none of this may ever change, or existing clusters would look for their data in the wrong shard.
+The wire protocol and the disk layout depend on these mappings. They must never change, or existing clusters would look for
+their data in the wrong shard.
 """
 
 from __future__ import annotations

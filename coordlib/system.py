@@ -116,10 +116,7 @@ This is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS. It is -1 on Window
 
 
 def monotonic_ms() -> int:
-    """
-    Return the time of the monotonic clock in milliseconds, rounded down. Only differences between values are
-    meaningful.
-    """
+    """Return the monotonic clock's time in milliseconds, rounded down. Only differences between values are meaningful."""
     return (time.monotonic_ns() if CLOCK < 0 else time.clock_gettime_ns(CLOCK)) // 1_000_000
 
 
@@ -133,8 +130,9 @@ def nanosecond_clock() -> Callable[[], int]:
 
 def sync(descriptor: int) -> None:
     """
-    Flush a file and all its metadata to disk. On macOS this uses F_FULLFSYNC, because fsync(2) stops at the drive's
-    cache.
+    Flush a file and all its metadata to disk.
+
+    On macOS this uses F_FULLFSYNC, because fsync(2) does not flush the drive's own cache.
     """
     if hasattr(fcntl, "F_FULLFSYNC"):
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
@@ -174,7 +172,7 @@ def allocate(descriptor: int, size: int) -> None:
 
 def is_only_user(descriptor: int) -> bool:
     """
-    Return True if no other open file refers to this file, or False if one does or this cannot be determined.
+    Return True if the file behind `descriptor` is not open anywhere else. Return False if it is, or if that is unknown.
 
     The check tries to take a write lease, which Linux refuses while the file is open elsewhere.
     """
@@ -256,9 +254,8 @@ class SqliteLock:
 # while it opens a file. Connections are accepted on another thread, and can take only a few in that time.
 
 _DESCRIPTORS_WANTED: Final = 65_536
-_DESCRIPTORS_OF_MACOS: Final = (
-    10_240  # OPEN_MAX: its kernel may refuse more, although the hard limit is infinite
-)
+# This is OPEN_MAX. The macOS kernel may refuse a higher limit, even though the hard limit is infinite.
+_DESCRIPTORS_OF_MACOS: Final = 10_240
 _DESCRIPTORS_RESERVED: Final = 32
 
 _limit_lock: Final = fork.PerProcess(threading.RLock)  # held while the limit is raised
@@ -286,7 +283,9 @@ def raise_limit() -> int:
 
 def with_reserve(open_one: Callable[[], T]) -> T:
     """
-    Call `open_one` and return its result. If the process has run out of file descriptors, retry using the reserve.
+    Call `open_one`, which opens a file descriptor, and return its result.
+
+    If the process has run out of descriptors, raise its soft limit temporarily and try once more.
 
     Raises:
         OSError: `open_one` failed.
@@ -325,16 +324,14 @@ CAN_SHARE_PORTS: Final = sys.platform == "linux"
 """True if the kernel can distribute the connections to a TCP port among several listeners (SO_REUSEPORT)."""
 
 _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
-_TCP_INFO_TRAFFIC: Final = struct.Struct(
-    "=120xQQ"
-)  # tcpi_bytes_acked and tcpi_bytes_received, since Linux 4.1
+# The fields tcpi_bytes_acked and tcpi_bytes_received, which exist since Linux 4.1.
+_TCP_INFO_TRAFFIC: Final = struct.Struct("=120xQQ")
 _FIONREAD: Final = 0x541B
 
 
 def short_socket_path(path: str, cleanup: ExitStack) -> str:
     """
-    Return an equivalent path to a Unix socket that fits the system's length limit. It is valid until `cleanup` is
-    closed.
+    Return a path to the Unix socket `path` that fits the system's length limit, valid until `cleanup` is closed.
 
     On Linux, a long path is accessed through a file descriptor for its directory. Other systems use a symbolic link in
     /tmp, which no other user can replace.
@@ -367,7 +364,7 @@ def identify_network() -> str:
 def is_own_host(host: str) -> bool:
     """Return True if `host` resolves to an address that this process can bind to. This may block on a DNS lookup."""
     with suppress(OSError):
-        # As bytes, because for a str Python would import a codec in this thread.
+        # Pass the host as bytes, because a str would make Python import a codec in this thread.
         for family, kind, _, _, address in socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM):
             with suppress(OSError), socket.socket(family, kind) as probe:
                 probe.bind(address)
@@ -377,8 +374,7 @@ def is_own_host(host: str) -> bool:
 
 def duplicate_socket(descriptor: int) -> socket.socket:
     """
-    Duplicate a socket's file descriptor, and return a socket object for the copy. Unlike `os.dup`, this works on
-    Windows.
+    Return a socket object for a duplicate of `descriptor`. Unlike `os.dup`, this also works on Windows.
 
     Raises:
         OSError: The descriptor is closed, or is not a socket.
@@ -416,8 +412,9 @@ def identify_socket(descriptor: int) -> int:
 
 def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
     """
-    Return the numbers of bytes that a TCP peer has acknowledged and has sent, or None if the system does not count
-    them.
+    Return the number of bytes that a TCP connection's peer has acknowledged, and the number received from it.
+
+    Return None if the operating system does not provide these counters.
 
     Raises:
         OSError: The connection is closed.
@@ -462,8 +459,9 @@ def open_selector() -> Any:
 
 class _PollBySelect:
     """
-    A minimal emulation of `select.poll` using select(2). `poll` reports each ready descriptor with its registered
-    events.
+    A minimal emulation of `select.poll` using select(2).
+
+    `poll` reports a ready descriptor with all of its registered events, not just those that occurred.
     """
 
     def __init__(self) -> None:
@@ -498,7 +496,7 @@ class _EpollByPoll:
 
 class Waker:
     """
-    Interrupts a poll from another thread, using at most one system call for any number of pending wake-ups.
+    An object that lets other threads interrupt a poll. Repeated wake-ups are coalesced into one system call.
 
     Its file descriptor is readable from `wake` until `clear`. The descriptor is closed only when the object is garbage
     collected, so that a thread that calls `wake` while the transport is closing cannot write to a reused descriptor.
@@ -558,9 +556,8 @@ def identify_process(pid: int) -> str:
         if sys.platform == "darwin":
             os.kill(pid, 0)
             return f"{pid} {boot_id()}"
-        if os.path.samefile(
-            "/proc/self", f"/proc/{os.getpid()}"
-        ):  # otherwise /proc shows another pid namespace
+        # If these differ, /proc shows another pid namespace.
+        if os.path.samefile("/proc/self", f"/proc/{os.getpid()}"):
             with open(f"/proc/{pid}/stat", "rb") as file:
                 start_time = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
             return f"{pid} {boot_id()} {os.readlink('/proc/self/ns/pid')} {start_time}"
@@ -592,7 +589,7 @@ def _darwin_boot_id() -> str:
 
 class ProcessWatcher:
     """
-    Detects with certainty when processes on this host exit. Not thread-safe.
+    A monitor that reliably detects when processes on this host exit. Not thread-safe.
 
     Invariant: `ended` reports only processes that were running with exactly the given identity when `watch` was called,
     and have exited since. A reused process id can hide an exit, but can never cause a false report.

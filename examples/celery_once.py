@@ -45,15 +45,13 @@ def request_rebuild(index: str) -> bool:
 @app.task(name="rebuild", time_limit=RUN_SECONDS)  # type: ignore[untyped-decorator]
 def rebuild(index: str, key: str) -> None:
     lease = cluster.lease(f"rebuild-{index}")
-    lease.extend(
-        key, ttl=RUN_SECONDS
-    )  # raises if the lease expired in the queue, as another task may have replaced this one
+    # This raises if the lease expired in the queue, as another task may have replaced this one.
+    lease.extend(key, ttl=RUN_SECONDS)
     try:
         time.sleep(0.1)  # the actual work
         cluster.map("rebuilds").add(index)
-    except (
-        Exception
-    ):  # not `finally`: when a worker shuts down, the message may return to the queue with the same key
+    except Exception:
+        # Do not use `finally`: when a worker shuts down, the message may return to the queue with the same key.
         lease.release(key)
         raise
     lease.release(key)

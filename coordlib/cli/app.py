@@ -69,7 +69,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parse(argv: list[str]) -> argparse.Namespace:
-    """Parse the arguments, with two rules for `coordlib locks` that argparse cannot express."""
+    """
+    Parse the command line.
+
+    Two rules for `coordlib locks` are applied by hand, because argparse cannot express them: the default action is `list`, and
+    `run` takes everything after "--" as the command to execute.
+    """
     parser = _parser()
     match argv:
         case ["locks", "run", *rest] if "--" in rest:

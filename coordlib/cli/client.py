@@ -28,9 +28,8 @@ class Client:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         if (member := local_member_arguments(arguments)) is not None:
-            self.cluster = Cluster(
-                **member
-            )  # as in `connect`, because no other process may be running that member
+            # Start a member, as `connect` does, because it may not be running in any other process.
+            self.cluster = Cluster(**member)
         else:
             self.cluster = Cluster._client(client_settings(arguments, f"{arguments.command}-{os.getpid()}"))
         self._node = self.cluster._node

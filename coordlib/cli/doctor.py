@@ -267,7 +267,7 @@ def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
 
 
 def _loopback_address(endpoint: str) -> str:
-    """Resolve the host of `endpoint`. Return its first address if all are loopback addresses, or else an empty string."""
+    """Return the first address of the host in `endpoint` if it resolves only to loopback addresses, and "" otherwise."""
     try:
         addresses = [str(found[4][0]) for found in socket.getaddrinfo(host_of(endpoint), None)]
     except (OSError, UnicodeError):

@@ -153,7 +153,12 @@ def time_ms(text: str) -> int:
 
 
 def _latest_time(client: Client) -> tuple[int, int]:
-    """Return the latest current time of any id generator, in ms since 1970, and how many ms leases may be ahead of it."""
+    """
+    Return two values in milliseconds that limit the timestamps of the ids issued so far.
+
+    The first is the latest clock reading of any id generator, counted from 1970. The second is the maximum amount by which a
+    lease may run ahead of that clock.
+    """
     latest_ms, after = 0, None
     while True:
         page, is_more, ahead_ms = client.query(IdWindows.listing.encode(after, PAGE))
@@ -166,7 +171,11 @@ def _latest_time(client: Client) -> tuple[int, int]:
 
 
 def _replicated_layout(client: Client, name: str) -> Layout | None:
-    """Return the layout of the cluster's generator `name`, as a preset if one matches, or None if it does not exist."""
+    """
+    Return the layout of the id generator `name`, or None if the cluster has no such generator.
+
+    If the layout matches one of the presets in `LAYOUTS`, that preset is returned.
+    """
     fields = client.query(IdWindows.info.encode(name.encode()))[0]
     if fields is None:
         return None

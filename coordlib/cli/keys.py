@@ -42,10 +42,7 @@ _UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """
-    Run `coordlib keys` and return its exit code, which is 1 if a member or client does not have the current secrets
-    yet.
-    """
+    """Run `coordlib keys`. Return exit code 1 if a member or client does not have the current secrets yet, and 0 otherwise."""
     if arguments.action == "new":
         show(generate_secret(os.urandom))
         return 0

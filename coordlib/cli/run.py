@@ -77,9 +77,8 @@ class _Command:
         self._kill_after_seconds = kill_after_seconds
         self._has_started = False
         self._received: list[int] = []  # signals that have not been forwarded yet
-        self._was_signalled = (
-            False  # if so, its descendants may still be cleaning up after the child has exited
-        )
+        # After a signal, the child's descendants may still be cleaning up when the child itself has exited.
+        self._was_signalled = False
         self._pids: set[int] = set()  # the child and its descendants, including those whose parent has exited
 
     def forward(self, signals: list[int]) -> None:
@@ -106,8 +105,9 @@ class _Command:
 
     def wait(self, grant: Grant) -> int:
         """
-        Wait for the command, and return its exit status as a shell would. If the lock is lost, stop it and raise
-        `LockLost`.
+        Wait for the command to exit, and return its exit status as a shell would report it.
+
+        If the lock is lost first, terminate the command and raise `LockLost`.
         """
         while self._is_running():
             while self._received:

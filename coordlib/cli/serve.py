@@ -62,8 +62,8 @@ def run(arguments: argparse.Namespace) -> int:
         for number in (signal.SIGTERM, signal.SIGINT):
             stack.callback(signal.signal, number, signal.signal(number, _request_stop))
         try:
-            # Otherwise the cluster object runs the member, because each shard needs its own process, and a member
-            # without files belongs to its cluster object.
+            # Run the member directly in this process if possible. That rules out a sharded member, which needs a process for
+            # each shard, and a member without a directory. The cluster object runs those instead.
             is_here = values.get("shards", 1) == 1 and settings.directory is not None
             driver = stack.enter_context(_serving(settings)) if is_here else None
             stack.callback(cluster.close)

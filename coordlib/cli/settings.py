@@ -19,8 +19,7 @@ __all__ = ["client_settings", "local_member_arguments", "member_arguments", "sto
 
 def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     """
-    Return the keyword arguments for `Cluster`, taken from the command's options, its `--config` file and the
-    environment.
+    Return the keyword arguments for `Cluster`, from the command's options, its `--config` file and the environment.
 
     Raises:
         ConfigError: A setting is missing, unknown or invalid.
@@ -32,8 +31,7 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     """
     Return the client settings for a command.
 
-    This works like `connect`, except that `--timeout` sets both timeouts, and that members can be discovered through
-    etcd.
+    This works like `connect`, except that `--timeout` sets both timeouts, and that members can be discovered through etcd.
 
     Raises:
         ConfigError: A setting is missing, unknown or invalid.

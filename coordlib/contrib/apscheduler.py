@@ -1,8 +1,8 @@
 """
 An APScheduler 3 executor that lets many processes share one schedule without running a job twice.
 
-Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run
-(see `Runs`) once it is due by the cluster's date and the underlying executor has capacity for it. The scheduler itself
+Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run (see
+`Runs`) once it is due according to the cluster's clock and the underlying executor has capacity for it. The scheduler itself
 therefore never waits for the cluster.
 """
 
@@ -104,8 +104,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     def shutdown(self, wait: bool = True) -> None:
         """
-        Shut the executor down. If `wait` is true, pending runs get one more second to start before they count as
-        missed.
+        Shut down the executor.
+
+        If `wait` is true, pending runs get one more second to start before they are reported as missed.
         """
         self._scheduler.remove_listener(self._note_extra_run)
         drains = wait and self._loop is None  # like APScheduler's own executor, never block an event loop
@@ -136,10 +137,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._submitted.put((short(job.id), runs))
 
     def _note_extra_run(self, event: Any) -> None:
-        """
-        Remember a run that was requested with `job.modify(next_run_time=now)`, which is not part of the trigger's
-        schedule.
-        """
+        """Record a run that was requested with `job.modify(next_run_time=now)`, outside the job's regular schedule."""
         job = self._scheduler.get_job(event.job_id, event.jobstore)
         if (
             job
@@ -176,7 +174,11 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 timeout = 0
 
     def _check_waiting_runs(self) -> float:
-        """Start or drop each waiting run that can be decided now, and return the number of seconds until the next check."""
+        """
+        Start the waiting runs that are due, and drop those that are too late or were claimed by another process.
+
+        Return the number of seconds until the next check.
+        """
         waiting = self._waiting
         try:
             records = self._runs.read(waiting) if waiting else {}
@@ -215,7 +217,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 return 0
         except OUTAGES:
             raise
-        except Exception:  # Justification: as in APScheduler, one job must not stop the others
+        except Exception:  # as in APScheduler, one job must not stop the others
             log.exception("job %r could not be started here", key, extra={"event": "schedule.failed"})
             ready = ready or runs
         runs[:] = [run for run in runs if run not in ready]
@@ -292,8 +294,7 @@ def _follows(run: _Run, last: datetime) -> bool:
     """
     Return True if `run` comes after the run that was recorded at `last`, rather than being the same run.
 
-    Comparing the times is not enough, because an interval or jitter gives each process a different time for the same
-    run.
+    Comparing the times is not enough, because an interval or jitter gives each process a different time for the same run.
     """
     if run.is_extra:
         return run.time > last

@@ -1,8 +1,8 @@
 """
 A Celery beat scheduler that can run on several hosts at once without sending a task twice.
 
-Each beat process evaluates Celery's schedules against the cluster's date, and claims the runs that are due (see
-`Runs`). There is no leader, so the failure of one beat process causes no delay.
+Each beat process evaluates Celery's schedules against the cluster's clock, and claims the runs that are due (see `Runs`). There
+is no leader, so the failure of one beat process causes no delay.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._beats = cluster.group(short(f"coordlib.beats.{name}"))
         self._zone = str(self.app.timezone).replace(" ", "_")
         self._note = f"{self._zone} {self.app.main}"
-        # For each entry without a record, the monotonic time from which its first run is calculated. None once it has
-        # had one.
+        # For each entry without a record, the monotonic time from which its first run is calculated. The value becomes None
+        # once the entry has a record.
         self._starts: dict[str, float | None] = {}
         self._backoffs: dict[str, tuple[float, float]] = {}  # entry -> next attempt, and the pause before it
 
@@ -128,7 +128,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             seconds = self._send_if_due(entry, record)
         except OUTAGES:
             raise
-        except Exception:  # Justification: as in Celery, one entry must not stop the others
+        except Exception:  # as in Celery, one entry must not stop the others
             pause = min(2 * pause or RETRY_SECONDS, BACKOFF_SECONDS_MAX)
             self._backoffs[entry.name] = time.monotonic() + pause, pause
             message = "beat could not send %r, and tries again in %g seconds unless another beat sends it"
@@ -166,7 +166,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def _is_due(self, entry: Any, last_run: datetime | None) -> tuple[bool, float]:
         """
-        Return whether `entry` is due by the cluster's date, and the number of seconds until it should be checked again.
+        Return whether `entry` is due according to the cluster's clock, and the number of seconds until the next check.
 
         If `last_run` is None, the entry is treated as if it had just run.
         """

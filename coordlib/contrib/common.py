@@ -40,7 +40,7 @@ def _client() -> Cluster:
 
 
 def fail_request(error: Exception) -> None:
-    """Record that the handler of the current request has raised. Do nothing unless the request carries a transaction."""
+    """Fail the current request's transaction because its handler raised `error`. Do nothing if there is no transaction."""
     scope = innermost_scope()
     if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open:
         scope.fail(error)

@@ -37,8 +37,7 @@ def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
     """
     Return a callable for a field's `default` that mints ids from the generator `name`.
 
-    Migrations refer to this function in place of `cluster.ids(name).mint`. The cluster is not looked up until an id is
-    needed.
+    Migrations refer to this function in place of `cluster.ids(name).mint`. The cluster is not looked up until an id is needed.
 
     Args:
         layout_fields: The arguments of the generator's `Layout`, if it is not the default layout.

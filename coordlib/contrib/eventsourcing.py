@@ -4,9 +4,9 @@ A persistence module for the `eventsourcing` library. Its settings are::
     PERSISTENCE_MODULE=coordlib.contrib.eventsourcing
     CLUSTER_TOPIC=shop.settings:cluster  # optional: see `cluster_of`
 
-Disk: an aggregate is stored in the stream "<application>.events-<id>", and its snapshots in
-"<application>.snapshots-<id>". An event's topic is stored as its type, and its position serves as its notification id.
-Tracking records are stored in the map "coordlib.tracking".
+An aggregate is stored in the stream "<application>.events-<id>", and its snapshots in "<application>.snapshots-<id>". An
+event's topic is stored as its type, and its position serves as its notification id. Tracking records are stored in the map
+"coordlib.tracking".
 
 Invariant: the library's version numbers increase within a stream. They may start at any number, and may have gaps.
 """
@@ -83,8 +83,8 @@ class _Recorder:
         """
         Call `work` in a transaction, retrying on conflicts, and return its result.
 
-        The first retry starts immediately, because it nearly always raises IntegrityError, and with many writers it
-        could time out while waiting for its turn.
+        The first retry starts immediately instead of queueing behind other writers. It nearly always ends in IntegrityError,
+        and with many writers it could time out in the queue.
         """
         try:
             with self.cluster.transaction():
@@ -98,8 +98,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
     A recorder that stores the events or snapshots of each aggregate in a stream.
 
     Args:
-        skips_older: Silently skip a record that is older than the newest one, instead of rejecting it. Used for
-            snapshots.
+        skips_older: Silently skip a record that is older than the newest one, instead of rejecting it. Used for snapshots.
     """
 
     def __init__(self, cluster: coordlib.Cluster, name: str, *, skips_older: bool = False) -> None:
@@ -133,8 +132,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         """
         Check that `events` can be appended to the aggregate's stream, and return the stream's current version.
 
-        Return None if they are outdated snapshots that should be skipped, and raise IntegrityError on a version
-        conflict.
+        Return None if they are outdated snapshots that should be skipped, and raise IntegrityError on a version conflict.
         """
         newest = _newest(self._stream(id))
         versions = [event.originator_version for event in events]
@@ -170,9 +168,8 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
             newest = _newest(stream)
             if newest is None or _version(newest) <= gt:
                 return []
-            after = max(
-                0, newest.version - (_version(newest) - gt)
-            )  # only events after this point can have a version above `gt`
+            # Only events after this point can have a version above `gt`.
+            after = max(0, newest.version - (_version(newest) - gt))
         events = stream.read(after=after, backward=desc, limit=limit if gt is lte is None else None)
         if not desc:
             events = takewhile(lambda event: lte is None or _version(event) <= lte, events)
@@ -186,7 +183,11 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
     """An aggregate recorder that can also return the events of all of an application's aggregates in order."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
-        """Store the events and return their notification ids, or None if these are unknown, as they are before a commit."""
+        """
+        Store the events, and return their notification ids.
+
+        Return None if the ids are not available, for example because the caller's transaction has not committed yet.
+        """
         positions = {}
         for id, versions in self._insert(stored_events, kwargs.get("tracking")).items():
             try:
@@ -249,9 +250,8 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
     @property
     def _tracked(self) -> coordlib.Map[str, int]:
         name = "coordlib.tracking"
-        return coordlib.Map(
-            stream_shard(self.cluster._node, name), name
-        )  # on the streams' shard, because it is updated together with them
+        # The map must be on the same shard as the streams, because one transaction updates both.
+        return coordlib.Map(stream_shard(self.cluster._node, name), name)
 
     @_translated()
     def insert_tracking(self, tracking: Tracking) -> None:

@@ -124,8 +124,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         coordinator.start()
 
     Settings that are missing from the URL are read from the environment, as for `coordlib.connect`. The option
-    `timeout` is the session's TTL in seconds, and `secret` is the cluster's secret. There is no need to call
-    `heartbeat()`.
+    `timeout` is the session's TTL in seconds, and `secret` is the cluster's secret. There is no need to call `heartbeat()`.
     """
 
     CHARACTERISTICS = (

@@ -49,7 +49,7 @@ Send = Callable[[Message], Awaitable[None]]
 
 def call_name(method: str, path: str, query: str) -> str:
     """
-    Return the string that identifies an HTTP request, to which its transaction header is bound.
+    Return a string such as "POST /orders?id=1" that identifies a request in its transaction header's signature.
 
     `path` must be percent-decoded, because that is how servers pass it to the application.
     """
@@ -79,12 +79,16 @@ class Origins:
         self._origins = set(map(_origin_of, urls))
 
     def export(self, method: str, url: str) -> ExportedCall | None:
-        """Export the current transaction for an HTTP request. Return None outside a transaction or for an unlisted origin."""
+        """
+        Register an outgoing HTTP request with the current transaction, and return the call that provides its header.
+
+        Return None if there is no current transaction, or if the origin of `url` is not in this set.
+        """
         found = innermost_scope() if _origin_of(url) in self._origins else None
         return None if found is None else found.node.run(export_gen(found, _name_of(method, url)))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
-        """Export the current transaction for an HTTP request. This is the asyncio version of `export`."""
+        """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
         found = innermost_scope() if _origin_of(url) in self._origins else None
         return None if found is None else await found.node.arun(export_gen(found, _name_of(method, url)))
 

@@ -84,7 +84,7 @@ class Survey:
 
     @property
     def leader(self) -> str:
-        """The name of the latest term's leader, or an empty string. It may be known only from its followers' reports."""
+        """The name of the leader in the latest term, as reported by any member, or "" if there is none."""
         return max((s["leader"] for s in self.statuses.values() if s.get("term") == self.term), default="")
 
     @property
@@ -104,8 +104,9 @@ class Survey:
     @property
     def etcd(self) -> Status:
         """
-        The state of etcd as seen by the leader, or else by another member. Empty if the members keep the log
-        themselves.
+        The status of etcd as reported by the leader, or by another member if the leader did not respond.
+
+        This is empty if the cluster does not keep its log in etcd.
         """
         found: Status = self.statuses.get(self.leader, self.newest).get("etcd", {})
         return found
@@ -124,7 +125,11 @@ class Survey:
 
     @property
     def rates(self) -> dict[str, float]:
-        """The transaction "commits" and "aborts" per second, if the leader responded. Shard 0 counts those of all shards."""
+        """
+        The number of transactions per second, under the keys "commits" and "aborts".
+
+        This is empty if the leader did not respond. The rates of shard 0 cover the transactions of all shards.
+        """
         found = self.statuses.get(self.leader, {}).get("transactions", {})
         return {
             name: found[key] / 60 for name in ("commits", "aborts") if (key := f"{name}_per_minute") in found
@@ -139,8 +144,9 @@ class Survey:
 
     def lag(self, name: str) -> int:
         """
-        Return the number of committed entries that the member `name` has not applied yet. The member must have
-        responded.
+        Return the number of committed entries that the member `name` has not applied yet.
+
+        The member must have responded to the survey.
         """
         return max(0, self.commit_index - int(self.statuses[name].get("applied_index", 0)))
 

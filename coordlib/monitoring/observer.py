@@ -73,8 +73,9 @@ class MonitoringClient:
 
     def surveys(self) -> list[Survey]:
         """
-        Return a survey of each shard. The shards are queried in parallel, because each may wait for unresponsive
-        members.
+        Ask every member for its status, and return one `Survey` for each shard.
+
+        The shards are queried in parallel, because each query may have to wait for unresponsive members.
         """
         surveys = [] if self._others else [self.survey()]  # this reveals the number of shards
         ended = do_all(dict(enumerate(shard.survey for shard in self.shards[len(surveys) :])))
@@ -101,8 +102,7 @@ class MonitoringClient:
 
     def check_events(self) -> Survey:
         """
-        Make the members verify their stored events in this shard and repair what they can, and wait until they are
-        done.
+        Ask the members to verify and repair their stored events in this shard, and wait until they have finished.
 
         The returned survey includes only the members that completed the check.
         """
@@ -125,8 +125,9 @@ class MonitoringClient:
 
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """
-        Send several queries at once, and return their decoded replies. If `may_be_stale` is True, any member may
-        answer.
+        Send several queries at once, and return their decoded replies.
+
+        If `may_be_stale` is True, any member may answer, instead of only the leader.
 
         Raises:
             CoordError: One of the queries failed.

@@ -1,8 +1,7 @@
 """
 The content of the status page and of `coordlib status --watch`, formatted for display.
 
-Both render whatever tables they are given. To show a new kind of state, add a method to `_Tables` and list it in
-`_Tables.all`.
+Both render whatever tables they are given. To show a new kind of state, add a method to `_Tables` and list it in `_Tables.all`.
 """
 
 from __future__ import annotations
@@ -224,7 +223,7 @@ def _owners(first: list[str], count: int) -> str:
 
 
 class _Tables:
-    """Builds the overview tables of one shard, using a bounded number of queries with replies of bounded size."""
+    """A builder for the overview tables of one shard. The number of queries and the size of their replies are bounded."""
 
     def __init__(self, observer: MonitoringClient, prefix: bytes, *, may_be_stale: bool) -> None:
         self._observer = observer
@@ -247,8 +246,7 @@ class _Tables:
     def _named(self, listing: Any) -> tuple[list[Any], bool]:
         """Return the first rows of `listing` whose names start with the prefix, and whether there are more."""
         prefix = self._prefix.rstrip(b"\0")
-        # A listing starts after a given name. No name sorts between this one and the prefix, because UTF-8 has no byte
-        # 255.
+        # A listing starts after a given name. No name sorts between this one and the prefix, because UTF-8 has no byte 255.
         after = prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
         rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
@@ -304,8 +302,9 @@ class _Tables:
 
     def _stuck_transactions(self) -> OverviewTable:
         """
-        Return the table of stuck transactions. Recent ones are omitted, because unfinished branches are normal under
-        load.
+        Return a table of the committed transactions that have had unfinished branches for too long.
+
+        Recent transactions are omitted, because unfinished branches are normal under load.
         """
         pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
         now_ms, _, _ = self._ask(Transactions.clock.encode())

@@ -119,8 +119,9 @@ def _in_thread(answer: Callable[[Request], Response]) -> Endpoint:
 
 def _observer(node: MonitoredNode) -> MonitoringClient:
     """
-    Create the status page's monitoring client. It is a component, so it is created on first use and closed with the
-    node.
+    Create the monitoring client for the status page.
+
+    `node.component` calls this on first use, and closes the client when the node closes.
     """
     timing = Timing(request_timeout_ms=ANSWER_MS)
     settings = [shard.observer_settings for shard in node.shards if shard.observer_settings]

@@ -53,8 +53,7 @@ _DEBIAN = Path("/usr/lib/postgresql")
 _IPC_RMID = 0
 _LIBC = ctypes.CDLL(None)
 # This launcher asks the kernel to kill it when its parent exits, and then executes the server. A preexec_fn is
-# unsuitable, because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently
-# locked.
+# unsuitable, because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently locked.
 _LAUNCH = """
 import ctypes, os, signal, sys
 end = sys.argv.index("--")

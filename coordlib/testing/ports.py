@@ -12,15 +12,17 @@ __all__ = ["free_endpoints", "free_port"]
 
 PORTS: Final = range(15_000, 30_000)
 """
-The ports to choose from. They lie below the ephemeral range, so an outgoing connection cannot take a stopped server's
-port.
+The ports to choose from.
+
+They lie below the ephemeral range, so an outgoing connection cannot take the port of a stopped server.
 """
 
 
 def free_port(count: int = 1) -> int:
     """
-    Reserve `count` consecutive free ports and return the first. No other call, in any process, returns them for a
-    minute.
+    Reserve `count` consecutive free ports, and return the first.
+
+    For about a minute, no other call to this function returns these ports, even in another process.
     """
     while True:
         first = random.SystemRandom().choice(PORTS)

@@ -40,7 +40,7 @@ A = TypeVar("A")
 class Vote(Enum):
     """A branch's answer to `prepare`. A branch votes NO by raising `BranchFailed`."""
 
-    YES = "yes"  # prepared: the branch is durable, and can commit or roll back
+    YES = "yes"  # the branch is durably prepared, and can still commit or roll back
     READ_ONLY = "read-only"  # the branch wrote nothing, and has already ended
 
 
@@ -51,7 +51,7 @@ class Finish(Enum):
     ALREADY = "already"  # it had already finished in line with the decision
     HEURISTIC_ROLLBACK = "heuristic-rollback"  # rolled back by hand, although the decision was to commit
     HEURISTIC_COMMIT = "heuristic-commit"  # committed by hand, although the decision was to roll back
-    HAZARD = "hazard"  # gone, with no proof of how it ended
+    HAZARD = "hazard"  # the branch has vanished, and there is no proof of how it ended
 
     @classmethod
     def found(cls, was_committed: bool | None, commit: bool) -> Finish:
@@ -112,7 +112,11 @@ class PreparedBranch(NamedTuple):
 
 
 class Enlistable(Generic[C, A]):
-    """A base class that declares, for type checkers, what enlisting a resource returns in sync code and in async code."""
+    """
+    A base class that tells type checkers what `enlist` returns for a resource.
+
+    `C` is the type of connection or session in synchronous code, and `A` is its type in asynchronous code.
+    """
 
 
 class Resource(Protocol):
@@ -155,8 +159,7 @@ class Resource(Protocol):
 
         Raises:
             ResourceBusy: The branch cannot be finished yet.
-            Exception: The resource is currently unreachable. The branch is either still prepared, or has ended as
-                requested.
+            Exception: The resource is currently unreachable. The branch is either still prepared, or has ended as requested.
         """
 
 
@@ -164,12 +167,11 @@ class Branch(Protocol):
     """
     The work that one transaction does in one resource, within this process.
 
-    All methods block, but no longer than the transaction's timeout. They may be called from any thread, but never
-    concurrently.
+    All methods block, but no longer than the transaction's timeout. They may be called from any thread, but never concurrently.
 
     Attributes:
-        bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append
-            evidence to it, so it is read for the decision only after the vote.
+        bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append data that
+            helps recovery, so the commit protocol reads it only after the vote.
 
     A branch may also implement the following optional parts of the interface.
 
@@ -180,8 +182,7 @@ class Branch(Protocol):
     caller unchanged.
 
     A branch whose work involves ORM objects sets `is_orm` to True, so that `@transactional` does not retry its function
-    by default. If a branch has a `mark_as_callee()` method, it is called when another application will decide the
-    outcome.
+    by default. If a branch has a `mark_as_callee()` method, it is called when another application will decide the outcome.
 
     A branch whose driver can send without waiting may provide `in_stages(method) -> Stages | None`. Without doing any
     I/O yet, this returns the "prepare" or "commit" step as `coordlib.ops.parallel.Stages`, which lets one thread drive
@@ -227,8 +228,7 @@ class Branch(Protocol):
         Commit the prepared branch. This is only called after a vote of YES, and may be called more than once.
 
         Raises:
-            BranchHeuristic: The branch has ended contrary to the decision, or has vanished with no proof of its
-                outcome.
+            BranchHeuristic: The branch has ended contrary to the decision, or has vanished with no proof of its outcome.
             Exception: The resource is unreachable. Recovery will finish the branch.
         """
 

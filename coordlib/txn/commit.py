@@ -81,13 +81,12 @@ class Unfinished(NamedTuple):
 
 class CommitContext:
     """
-    The facilities of the current process that a commit needs: a clock, counters and background work.
+    The clock, counters and background queues that the commit protocol uses.
 
     Attributes:
         clock: Returns the process's monotonic time in milliseconds.
         finish_later: Queues unfinished work for recovery. Must neither block nor raise.
-        forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor
-            raise.
+        forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise.
         counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
     """
 
@@ -113,7 +112,7 @@ class CommitContext:
 
     @contextmanager
     def timed(self, phase: str) -> Iterator[None]:
-        """Time the enclosed block, and add it to the round and duration counters of `phase`."""
+        """Count the enclosed block as one round of the commit phase `phase`, and record how long it took."""
         began_ms = self.clock()
         try:
             yield
@@ -158,14 +157,11 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
     Raises:
         TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost",
             "quota", "resolved" (recovery aborted the transaction first), "doomed" or "no-quorum".
-        TransactionConflict: The transaction was aborted because a value that it had read has changed. It can be
-            retried.
+        TransactionConflict: The transaction was aborted because a value that it had read has changed. It can be retried.
         TransactionOutcomeUnknown: The transaction has either committed or aborted, but no reply arrived in time.
-        HeuristicOutcome: The transaction is committed, but some of its branches were rolled back by hand or have
-            vanished.
+        HeuristicOutcome: The transaction is committed, but some of its branches were rolled back by hand or have vanished.
         VoteMissing: The transaction was aborted, but a callee may have committed independently.
-        ResourceNotTwoPhase: The transaction was aborted because it needs two-phase commit and a participant cannot
-            prepare.
+        ResourceNotTwoPhase: The transaction was aborted because it needs two-phase commit and a participant cannot prepare.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
@@ -231,8 +227,9 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     """
     Check that the transaction still holds its locks, just before it commits.
 
-    A lock must not pass to its next holder while a branch is unfinished. The decision ensures that for the locks on its
-    own shard, so only the locks on other shards are pinned here.
+    A lock must not pass to its next holder while a branch is unfinished. The DECIDE log entry guarantees this for locks on the
+    deciding shard. Locks on other shards are pinned here, which means that their shard is asked not to grant them again until
+    the prepared branches have finished.
 
     Raises:
         TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
@@ -265,8 +262,8 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     context.count("state_only")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # Only the caller can be in doubt, and the session's stored reply answers that. So the entry has no gtid, and the log
-    # keeps no record of the transaction.
+    # No branch can be in doubt, and a caller that retries gets the reply stored in its session. The entry therefore needs no
+    # gtid, and the log keeps no record of the transaction.
     step = Request(RequestKind.COMMAND, _decide_body(tx, b""), _reply_deadline_ms(tx, context))
     try:
         with context.timed("decide"):
@@ -299,8 +296,7 @@ def _commit_directly_gen(
     while (
         vote.is_uncertain and participant.is_remote and context.clock() + RETRY_SECONDS * 1000 < deadline_ms
     ):
-        # Retrying is safe, because a service answers a repeated call with its earlier reply instead of committing
-        # twice.
+        # Retrying is safe, because a service answers a repeated call with its earlier reply instead of committing twice.
         yield Pause(RETRY_SECONDS)
         (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
         vote = participant.read_one_phase(outcome)
@@ -588,7 +584,7 @@ def _report_heuristics_gen(
 
 def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
     """
-    Pass the transaction's remaining work to `context.finish_later`.
+    Hand an unfinished transaction over to background recovery.
 
     This does not block, and is safe to call more than once.
     """

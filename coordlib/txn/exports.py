@@ -1,4 +1,5 @@
-"""Exporting a transaction with a request, for example over HTTP: the header, the vote, and the caller's side.
+"""
+Exporting a transaction with a request, for example over HTTP: the header, the vote, and the caller's side.
 
 ::
 
@@ -10,8 +11,9 @@
 A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random number,
 which is part of its branches' names. Such a branch commits only if the decision lists it (see `recovery.pending_gen`).
 
-Wire: a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of the sender, so
-the secret can be rotated without downtime. A header's MAC also covers the name of its call, and a vote's MAC its header.
+On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of the
+sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, and a vote's MAC its
+header.
 """
 
 from __future__ import annotations
@@ -50,7 +52,12 @@ class Header(NamedTuple):
 
 
 class CalleeVote(NamedTuple):
-    """The vote that a callee returns with its response: a reply to PREPARE, and the address to send the outcome to."""
+    """
+    The vote that a called application returns with its response.
+
+    `status` and `payload` are the same as in a service's reply to PREPARE. `session` and `execution` identify the process and
+    the branch to which the caller must send the outcome.
+    """
 
     status: int
     payload: Any
@@ -62,8 +69,7 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> 
     """
     Encode a header or a vote as text, and sign it with each of `keys`.
 
-    `context` is covered by the signature. For a header it is the name of the call, and for a vote it is the request's
-    header.
+    `context` is covered by the signature. For a header it is the name of the call, and for a vote it is the request's header.
     """
     body = encode(tuple(message))
     macs = b"".join(_mac(key, type(message), context, body) for key in keys)
@@ -72,8 +78,7 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> 
 
 def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[Any]:
     """
-    Verify a message that was produced by `seal`, and return its fields. Nothing is decoded until it has been
-    authenticated.
+    Verify a message that was produced by `seal`, and return its fields. Nothing is decoded until it has been authenticated.
 
     Raises:
         AuthenticationError: The message was not signed for this `context` with any of `keys`.
@@ -110,7 +115,7 @@ _NOTHING: Final = Do(lambda: None, _nothing)
 
 class Callee(RemoteParticipant):
     """
-    The participant that represents one exported call, such as an HTTP request, on the caller's side.
+    The caller's record of an outgoing call, such as an HTTP request, that takes part in its transaction.
 
     It joins the transaction as soon as the call is exported, so that the transaction aborts if the vote is lost.
     """
@@ -119,9 +124,8 @@ class Callee(RemoteParticipant):
         super().__init__("", 0, gtid, 0, 0)
         self.label = f"the callee of {name.partition('?')[0]}"  # a URL's query may contain secrets
         self.vote: PrepareResult | None = None
-        self._awaits_reply = (
-            False  # True if the last `finish` sent a message, so that there is a reply to read
-        )
+        # True if the last `finish` sent a message, so that there is a reply to read.
+        self._awaits_reply = False
 
     def __repr__(self) -> str:
         return f"<{self.label}>"
@@ -172,7 +176,10 @@ LISTENERS: Final = _Listeners()
 
 class Listener:
     """
-    An empty branch that votes YES, so that a callee with hooks or locks receives the outcome even if it wrote nothing.
+    An empty branch that subscribes a called application (the callee) to the outcome of a transaction.
+
+    It always votes YES. A callee that wrote nothing would otherwise never receive the outcome, which it needs in order to run
+    its hooks and release its locks.
 
     The branch exists only in the callee's memory. Its bqual contains the callee's session, and once that session has
     ended, any process may remove the branch from the log (see `recovery.sweep_gen`).

@@ -16,16 +16,28 @@ __all__ = ["Framework", "frameworks"]
 
 class Framework(Protocol):
     def explain_early_release(self) -> str:
-        """Return an explanation if a lock released now would be freed before the framework commits, or "" otherwise."""
+        """
+        Return an error message if it is unsafe to release a lock now, or "" if it is safe.
+
+        It is unsafe while the framework has an open database transaction, because the next holder could read stale rows.
+        """
 
     def explain_rollback(self) -> str:
-        """Return an explanation if the framework has marked the current request for rollback outside any branch, or ""."""
+        """
+        Return an error message if the framework has marked the current request for rollback, or "" otherwise.
+
+        This only covers connections that are not enlisted. An enlisted connection reports the problem when it votes.
+        """
 
     def outside_request(self) -> AbstractContextManager[None]:
-        """Return a context in which an outcome hook's statements commit at once, instead of with the caller's request."""
+        """Return a context manager for running a commit or rollback hook outside the request's database transaction."""
 
     def release_thread(self) -> None:
-        """Close the current thread's connection after it has run a hook, because no end of a request will close it."""
+        """
+        Close the current thread's database connection after a hook has run on it.
+
+        The framework only closes connections at the end of a request, and this thread is not serving one.
+        """
 
 
 frameworks: Final[list[Framework]] = []

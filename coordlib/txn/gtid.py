@@ -1,4 +1,5 @@
-"""The names of transactions (gtid) and branches (bqual), in binary form and in the text forms that databases use.
+"""
+The names of transactions (gtid) and branches (bqual), in binary form and in the text forms that databases use.
 
 A gtid has 16 bytes, big-endian. Gtids sort by the time at which they were minted:
 
@@ -25,7 +26,7 @@ offset  size  field
 then    1-16  evidence: helps the resource tell how the branch ended
 ======  ====  ==========================================================
 
-Disk: databases store these names, so changing the format would prevent recovery from finding existing prepared branches.
+Databases store these names, so changing the format would prevent recovery from finding existing prepared branches.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ TAG_SIZE: Final = 5
 NODE_TAG_SIZE: Final = 2
 
 EVIDENCE: Final = 1
-"""The bqual flag for appended evidence, which the resource uses to determine how a vanished branch ended."""
+"""The flag for a bqual that ends in extra data, from which the resource can later determine how the branch ended."""
 EVIDENCE_SIZE_MAX: Final = 16
 
 EXECUTION: Final = 2

@@ -1,4 +1,5 @@
-"""The journal for services that have no database of their own.
+"""
+The journal for services that have no database of their own.
 
 Such a service returns a *redo* when it votes: the bytes that it needs to commit or abort. The journal keeps the redo from
 the vote until the service has finished. It is a resource like a database, so recovery finds prepared branches in it. ::
@@ -9,8 +10,8 @@ the vote until the service has finished. It is a resource like a database, so re
 The outcome is durable before the handler receives it, and the record is removed after the handler has returned. After a crash
 between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
 
-Disk: ``participants.db`` is a `Database`. The key `id` holds a random number, which is part of the branches' names. Each other
-key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
+The journal is stored in ``participants.db``, which is a `Database`. The key `id` holds a random number, which is part of the
+branches' names. Each other key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ log = logging.getLogger("coordlib")
 
 
 class JournalState:
-    """The states of a journal record. Disk: these numbers are stored in the journal file."""
+    """The states of a journal record. These numbers are stored in the journal file, so they must not change."""
 
     PREPARED = 0
     COMMITTED = 1
@@ -199,10 +200,10 @@ class Handler(Protocol):
 
     def prepare(self, work: object) -> bytes | None:
         """
-        Reserve the transaction's changes, and return the *redo*: the bytes that are later passed to `commit` or
-        `abort`.
+        Reserve the transaction's changes, and return a redo record that describes them.
 
-        Return None if the transaction changed nothing.
+        The redo record is stored in the journal, and is later passed to `commit` or `abort`. Return None if the transaction
+        changed nothing.
 
         Raises:
             Exception: The service votes NO. The method must not leave anything reserved.
@@ -236,9 +237,10 @@ class JournalResource:
 
     def start(self) -> None:
         """
-        Finish the decided branches in the journal, and restore the reservations of the undecided branches.
+        Replay the journal when the service starts.
 
-        Call this before the service accepts any calls.
+        Branches whose outcome is recorded are committed or aborted. For all others, the handler's `restore` is called. Call
+        this before the service accepts any calls.
 
         Raises:
             Exception: The handler or the journal failed. The service must not start.
@@ -251,7 +253,7 @@ class JournalResource:
 
     def deliver_outcomes(self) -> None:
         """
-        Retry the decided branches whose handler failed on an earlier attempt.
+        Call the handler's `commit` or `abort` again for each branch for which an earlier call failed.
 
         Raises:
             Exception: The handler or the journal failed.
@@ -262,7 +264,7 @@ class JournalResource:
 
     def deliver_outcome(self, record: JournalRecord) -> None:
         """
-        Call the handler's `commit` or `abort` for a decided record, and then remove the record.
+        Call the handler's `commit` or `abort`, according to the outcome in `record`, and then remove the record.
 
         Raises:
             BranchBusy: Another thread is already running the handler for this branch.
@@ -271,8 +273,7 @@ class JournalResource:
         key = record.gtid, record.bqual
         with self._lock:
             if key in self._delivering:
-                # Even an idempotent handler may check and then act, so two concurrent calls could apply the change
-                # twice.
+                # Even an idempotent handler may check and then act, so two concurrent calls could apply the change twice.
                 raise BranchBusy(f"service {self.service!r} is finishing this branch on another thread")
             self._delivering.add(key)
         try:
@@ -308,10 +309,7 @@ class JournalResource:
         ]
 
     def deadline_ms(self, gtid: bytes, bqual: bytes) -> int | None:
-        """
-        Return the deadline of a prepared branch in transaction time, or None if the journal has no record of the
-        branch.
-        """
+        """Return a prepared branch's deadline on the cluster's transaction clock, or None if it is not in the journal."""
         record = self.journal.get(gtid, bqual)
         return None if record is None else record.deadline_ms
 

@@ -9,7 +9,8 @@ A transaction commits only while it holds its locks, and they pass to another ho
 * If no branch has prepared, as in a direct commit, there is nothing to wait for and so no pin. Unless a decision on its shard
   checks the lock, only the holder's clock does.
 
-`machine.locks` explains pins. Tracking which locks a transaction holds is the job of `api.transactions.locks`.
+A pinned lock is not granted again until the branches have finished (see `machine.locks`). Tracking which locks a transaction
+holds is the job of `api.transactions.locks`.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def pin_gen(
     gtid: bytes, branches: Sequence[BranchKey], locks: Sequence[HeldLock], deadline_ms: int
 ) -> OpGen[Exception | None]:
     """
-    Pin `locks` so that they cannot pass to another holder until the prepared `branches` have finished.
+    Prevent `locks` from passing to another holder until the prepared `branches` have finished.
 
     Return None on success, or the error if a request failed or may have failed.
     """
@@ -87,9 +88,9 @@ def unpin_gen(
     forget_later: Callable[[Sequence[tuple[bytes, bytes]]], None],
 ) -> OpGen[None]:
     """
-    Report finished (gtid, bqual) branches to the log immediately, so that the locks pinned by them are freed.
+    Report to the cluster that `branches` have finished, so that the locks waiting for them can be granted again.
 
-    If the request fails, the branches are passed to `forget_later`.
+    Each branch is a (gtid, bqual) pair. If the request fails, the branches are passed to `forget_later`.
     """
     request = Request(RequestKind.COMMAND, Transactions.forget.encode(branches), deadline_ms, to=ALL_HIGHEST)
     is_reported = False

@@ -3,8 +3,7 @@ Transaction outcomes in a sharded cluster. This module makes all shards appear a
 
 A transaction is decided by the shard that holds its maps, because the decision carries the writes to those maps.
 Databases receive the gtid before that shard is known, so the gtid cannot identify it. A query for an outcome therefore
-goes to all shards. This module defines the destinations of such requests (see `Request.to`), and how their replies are
-merged.
+goes to all shards. This module defines the destinations of such requests (see `Request.to`), and how their replies are merged.
 
 Invariant: a transaction has exactly one outcome, because DECIDE is sent to only one shard. The transaction counts as
 committed if any shard has committed it. It counts as aborted only if DECIDE has failed, or if every shard, including
@@ -33,7 +32,7 @@ def _weight(outcome: list[Any]) -> int:
 
 def _outcome(replies: Replies) -> list[Any]:
     outcome = max(replies, key=_weight)
-    # Only shard 0 can say if the initiator is alive: the gtid names its session there.
+    # Only shard 0 knows whether the initiator is alive, because the session in the gtid belongs to that shard.
     outcome[3:4] = replies[0][3:4]
     return outcome
 
@@ -47,7 +46,7 @@ def _clocks(replies: Replies) -> list[Any]:
 
 
 def _listing(replies: Replies) -> list[Any]:
-    # The next page starts after the lowest of these.
+    # Collect the last gtid of each shard that has more rows. The merged page ends at the lowest of these.
     ends = [rows[-1][0] for rows, is_more in replies if is_more]
     found = [row for rows, _ in replies for row in rows if not ends or row[0] <= min(ends)]
     found.sort(key=lambda row: (row[0], _weight(row[1:])))
@@ -58,7 +57,7 @@ ALL_OUTCOMES: Final = AllShards(_outcome, is_final=lambda reply: reply[0] == TxS
 """The destination for `Transactions.state` and `resolve`, which merges the replies into the true outcome."""
 
 ALL_CLOCKS: Final = AllShards(_clocks)
-"""The destination for `Transactions.clock`. It works like `ALL_HIGHEST`, but appends the slowest of several shards' times."""
+"""Like `ALL_HIGHEST`, but for `Transactions.clock` only. With several shards, it appends the time of the slowest shard."""
 
 ALL_HIGHEST: Final = AllShards(_highest)
 """The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes the maximum of each field."""

@@ -52,7 +52,7 @@ class PrepareResult(NamedTuple):
 
     prepared: tuple[BranchKey, ...] = ()
     error: Exception | None = None
-    # After an error: True if it may have prepared or committed, False if it rolled back.
+    # After an error, True if the participant may have prepared or committed, and False if it has rolled back.
     is_uncertain: bool = False
 
 
@@ -206,8 +206,7 @@ class LocalParticipant:
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
-            # Any error but BranchFailed means a lost connection or a bug in an adapter, so the branch may have
-            # committed.
+            # Any error but BranchFailed means a lost connection or a bug in an adapter, so the branch may have committed.
             return PrepareResult(
                 error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed)
             )
@@ -217,10 +216,7 @@ class LocalParticipant:
         return self._do("commit" if commit else "rollback")
 
     def has_snapshot_gen(self) -> OpGen[bool]:
-        """
-        Return True if the branch reads from a snapshot, and so could miss changes that other transactions have
-        committed.
-        """
+        """Return True if the branch reads from a snapshot, and so could miss recent commits of other transactions."""
         return hasattr(self.branch, "has_snapshot") and bool((yield self._do("has_snapshot")))
 
     def _do(self, method: str) -> Do:

@@ -106,7 +106,9 @@ def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShar
 
 def time_gen(recovery: Recovery) -> OpGen[tuple[int, int, int]]:
     """
-    Return the current transaction time, the maximum transaction lifetime and the horizon, valid for every shard.
+    Return the cluster's transaction time, the maximum transaction lifetime and the horizon, in milliseconds.
+
+    The horizon is the time before which the log no longer keeps outcomes. The values are valid for every shard.
 
     Each shard keeps its own time, which can pause independently. Because a gtid must be acceptable to all shards, any
     shard that lags too far behind is advanced first.
@@ -173,7 +175,11 @@ def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
 
 
 def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
-    """Return True if the session of a `Listener` is still open. In that case no sweep has removed it from a decision."""
+    """
+    Return True if the process that owns the `Listener` branch `bqual` still has an open session.
+
+    As long as the session is open, `sweep_gen` does not remove the branch from the log.
+    """
     body = Transactions.is_alive.encode(Listener.session_of(bqual))
     (is_alive,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=0)
     return bool(is_alive)
@@ -234,7 +240,9 @@ def sweep_gen(
     resources: Mapping[str, Resource], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[frozenset[tuple[bytes, bytes]]]:
     """
-    Remove from the log the finished branches that their initiator never reported, and the listeners of dead callees.
+    Clean up the branches that the log still lists as pending although their transaction has committed.
+
+    These are branches whose initiator never reported them as finished, and `Listener` branches whose process has died.
 
     Return the branches that were found pending, to be passed as `seen` to the next sweep. A branch is only checked if
     it was pending in both sweeps, because a newer branch is likely to be reported soon. A database that hangs is tried
@@ -287,14 +295,22 @@ def sweep_gen(
 
 
 def _can_check_branch(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool:
-    """Return True if this process can check whether a branch has finished, which it cannot in another replica's journal."""
+    """
+    Return True if this process is able to check whether a branch has finished.
+
+    Any process can query a database, but only the replica that owns a service journal can read it.
+    """
     return not isinstance(resource, JournalResource) or was_prepared_here or resource.holds(bqual)
 
 
 def _sweep_pins_gen(
     resources: Mapping[str, Resource], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[None]:
-    """Remove finished branches that still pin a lock from the log, skipping the branches that are `pending` in a decision."""
+    """
+    Find finished branches that are still keeping a lock from being granted, and report them to the cluster.
+
+    The branches in `pending` are skipped, because `sweep_gen` handles them.
+    """
     body = Locks.pinning.encode(list(resources))
     (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
     unreachable: set[str] = set()
@@ -319,7 +335,11 @@ def _sweep_pins_gen(
 
 
 def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:
-    """Return True if a listener's transaction has been decided without it. Until then, its locks must stay pinned."""
+    """
+    Return True if the transaction has aborted, or has committed and is not waiting for the `Listener` branch `bqual`.
+
+    Until then, the listener's locks must not pass to another holder.
+    """
     name = BranchName.unpack(bqual)
     is_committed, _ = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=name and name.deadline_ms)
     if is_committed:
@@ -336,10 +356,10 @@ def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery)
 
 def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     """
-    Finish the participants that the initiator could not finish, retrying with backoff. Return True if all have
-    finished.
+    Commit or roll back the remaining participants of a transaction, retrying with backoff.
 
-    Anything that remains is recovered later: services ask for the outcome, and resource scans find prepared branches.
+    Return True if all of them have finished. Anything that remains is recovered later: services ask for the outcome, and
+    resource scans find prepared branches.
 
     Raises:
         UsageError, FatalError: The node has stopped.
@@ -363,7 +383,8 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
                 participants = yield from _send_outcome_gen(gtid, participants, bool(is_committed), recovery)
-                # A callee asks for the outcome itself. If it has died, another of its processes finishes its branches.
+                # Do not retry callees. A callee asks for the outcome itself, and if its process has died, another process of
+                # the same application finishes the branches.
                 participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
                 return True

@@ -1,7 +1,8 @@
-"""Calls to services that take part in a transaction: the messages, and the initiator's side.
+"""
+Calls to services that take part in a transaction: the messages, and the initiator's side.
 
-Wire: the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation, payload,
-may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
+On the wire, the body of a call is the CBOR array ``[1, verb, service, gtid, branch_number, seq, deadline_ms, operation,
+payload, may_wait]``. The reply is ``[1, status, payload]``. The first number is the format, which must match.
 
 =========  ==============================================================  =======================================
 verb       request                                                         replies
@@ -56,10 +57,7 @@ _ERROR_SIZE_MAX: Final = 4000
 
 
 def text_of_error(error: BaseException) -> str:
-    """
-    Return an error's message in a form that is safe to send: valid Unicode, truncated after `_ERROR_SIZE_MAX`
-    characters.
-    """
+    """Return the message of `error` as valid Unicode, truncated to `_ERROR_SIZE_MAX` characters for sending."""
     try:
         text = str(error)
     except Exception as failure:
@@ -88,9 +86,8 @@ class Status(IntEnum):
     ENDED = 8  # payload: [[bqual, ...], [[bqual, finish], ...]]: ended as decided, and ended by hand
     PENDING = 9  # payload as for ENDED; the other branches are finished later
     CONFLICT = 10  # payload: the reason, as text
-    UNSURE = (
-        11  # payload: the reason, as text; a nested callee did not vote, and may have committed independently
-    )
+    # A nested callee did not vote, and may have committed independently. The payload is the reason, as text.
+    UNSURE = 11
     LATE = 12  # only in the vote of an exported call: like NO, because the transaction has timed out
 
 
@@ -131,8 +128,9 @@ class ErrorReport(NamedTuple):
     @classmethod
     def of(cls, error: Exception) -> ErrorReport:
         """
-        Build a report with only the type name and message of `error`, for an exception that the service has not
-        declared.
+        Build a report that contains only the type name and message of `error`.
+
+        This is used for exceptions that the service has not declared with `@raises`.
         """
         return cls(type(error).__name__, text_of_error(error))
 
@@ -253,8 +251,9 @@ class RemoteParticipant:
 
     def call(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
         """
-        Build the request for the next call to the service. Calls are numbered, so wait for the reply before making
-        another.
+        Build the request for the next call to the service.
+
+        Calls are numbered consecutively, so the caller must wait for the reply before making another call.
         """
         self._seq += 1
         return self._step(Verb.CALL, deadline_ms, operation, payload)

@@ -91,8 +91,8 @@ class ServiceBranch(Work):
         self.service = call.service
         self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
         self.state = BranchState.ACTIVE
-        self.seq = 0  # of the last call that ran
-        self.replies: dict[int, ServiceReply] = {}  # by seq; only the last one
+        self.seq = 0  # the sequence number of the last call that ran
+        self.replies: dict[int, ServiceReply] = {}  # the last reply, keyed by its sequence number
         self.is_busy = self.is_abort_requested = self.has_conflict = False
         self.locks: ServiceLocks | None = None
         self.decision: bool | None = None
@@ -128,7 +128,7 @@ class ServiceBranch(Work):
 class _Ended:
     is_committed: bool
     seq: int
-    reply: ServiceReply  # to the last call
+    reply: ServiceReply  # the reply to the last call
 
 
 _ENDED: Final = ServiceReply(Status.ENDED, [[], []])
@@ -229,7 +229,7 @@ class ServiceBranches:
         return reply
 
     def add(self, branch: ServiceBranch) -> None:
-        """Register a callee's new branch. The branch stays busy until `vote_gen` or `give_up` is called."""
+        """Register the branch of an incoming request. It stays marked as busy until `vote_gen` or `give_up` is called."""
         branch.is_busy = True
         with self._lock:
             self.live[branch.key] = branch
@@ -257,7 +257,7 @@ class ServiceBranches:
             self.give_up(branch)
 
     def give_up(self, branch: ServiceBranch) -> None:
-        """Mark a callee's branch as no longer used by its request. If the branch has not voted, it is rolled back soon."""
+        """Record that the incoming request has finished using `branch`. If the branch has not voted, it is rolled back soon."""
         if branch.state is BranchState.ACTIVE:
             branch.expires_ms = 0
         branch.is_busy = False
@@ -404,7 +404,8 @@ class ServiceBranches:
         waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit)
         payload = [finished, [[bqual, finish.value] for bqual, finish in heuristics]]
         if not commit:
-            waiting = [participant for participant in waiting if not participant.is_remote]  # remote ones ask
+            # Remote participants ask for the outcome themselves.
+            waiting = [participant for participant in waiting if not participant.is_remote]
         if waiting and branch.state is BranchState.PREPARED:
             branch.participants = waiting
             return ServiceReply(Status.PENDING, payload)
@@ -442,7 +443,7 @@ class ServiceBranches:
             yield from unpin_gen(branches, self._recovery.clock() + UNPIN_MS, self._recovery.forget)
         return waiting, finished, heuristics
 
-    # -- without a call
+    # -- background work
 
     def due(self) -> list[ServiceBranch]:
         """
@@ -488,8 +489,8 @@ class ServiceBranches:
                     if not listed and branch.execution and branch.decision is None:
                         yield from self._end_unlisted_gen(branch)
                         return
-                    # Unlisted remote participants have finished, but their process may have died and would never
-                    # confirm it.
+                    # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
+                    # process has died.
                     branch.participants = [
                         each for each in branch.participants if each in listed or not each.is_remote
                     ]

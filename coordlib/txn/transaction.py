@@ -79,10 +79,7 @@ class StateChange(NamedTuple):
 
     @property
     def is_needed(self) -> bool:
-        """
-        True if there is anything to check or write, in which case a transaction with participants is decided in the
-        log.
-        """
+        """True if there is anything to check or write. A transaction with participants then cannot commit in one phase."""
         return bool(self.guards or self.conditions or self.writes)
 
     @property
@@ -104,13 +101,11 @@ class Work(ABC):
     Attributes:
         gtid: The global id of the transaction.
         node, node_tag: The name under which the decision lists this process, and the short form of that name.
-        deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it
-            began.
+        deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it began.
         expires_ms: The same deadline on this process's monotonic clock.
         participants: The database branches, and the services and callees that have been called.
         services: The participants that are services, by name.
-        calls_in_progress: A marker for each service that is being called, because calls to one service must not
-            overlap.
+        calls_in_progress: A marker for each service that is being called, because calls to one service must not overlap.
         doomed: The reason why the transaction cannot commit, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
@@ -146,10 +141,7 @@ class Work(ABC):
 
     @abstractmethod
     def check_can_enlist(self, resource: Resource) -> None:
-        """
-        Raise `ResourceNotTwoPhase` if enlisting `resource` would require two-phase commit from a resource that lacks
-        it.
-        """
+        """Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource does not support it."""
 
     @abstractmethod
     def enlist(self, branch: Branch) -> None:
@@ -214,8 +206,9 @@ class TransactionRecord(Work):
 
     def number_service(self, name: str) -> int:
         """
-        Return the number of the service `name` within this transaction. Numbers are assigned on first use, starting at
-        0.
+        Return the number that identifies the service `name` in this transaction.
+
+        Numbers are assigned on first use, starting at 0.
         """
         if name not in self._service_numbers:
             self._service_numbers[name] = next(self._next_service_number)

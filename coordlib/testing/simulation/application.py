@@ -460,8 +460,7 @@ class Simulation:
 
         `main` receives a started `AsyncCluster` if it is a coroutine function, and a started `Cluster` otherwise. If
         the process crashes and restarts before `main` has returned, `main` is called again with a new cluster object.
-        Objects that are shared between processes, such as globals and arguments, represent the world outside the
-        cluster.
+        Objects that are shared between processes, such as globals and arguments, represent the world outside the cluster.
 
         Args:
             restart_on: Exception types that, when raised by `main`, cause the process to be restarted a second later,
@@ -503,8 +502,9 @@ class Simulation:
 
     def run_until(self, condition: Callable[[], bool], *, seconds: float) -> None:
         """
-        Run the simulation until `condition()` is true, for at most `seconds`. The condition is checked before every
-        event.
+        Run the simulation until `condition()` is true, for at most `seconds` of simulated time.
+
+        The condition is checked before every event.
 
         Raises:
             SimulationFailed: The condition did not become true in time, an application raised an exception, or a node

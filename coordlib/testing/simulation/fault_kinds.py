@@ -206,9 +206,10 @@ def draw_faults(
     kinds: Collection[str] | None = None,
 ) -> tuple[Fault, ...]:
     """
-    Choose a plan's faults at random, using a subset of the kinds and enough leader faults to force several elections.
+    Generate a random schedule of faults between `from_ms` and `to_ms`.
 
-    The plan contains at least 12 faults per minute.
+    It uses a random subset of the fault kinds, plus enough leader faults to force several elections. The plan contains at least
+    12 faults per minute.
 
     Args:
         kinds: The kinds to choose from, or None for all of them.

@@ -56,7 +56,7 @@ class _Return:
         self.late = late
         self.until_ms = until_ms
         self.held = [(member, name) for member in late]
-        self.cut: list[Pair] = []  # until another member leads
+        self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
         self.is_cut_again = False  # whether to cut it off again once it is re-elected
         self.delay_ms = 0  # how long the next leader leads before the late replies arrive
         self.terms: list[int] = []  # the terms in which it was the leader
@@ -250,7 +250,8 @@ class FaultInjector:
         """
         Clear all current and scheduled faults, and restart stopped processes.
 
-        The members in `keep_dead` stay unavailable until the next `heal`. They are alternately crashed and cut off.
+        The members in `keep_dead` stay unavailable until the next `heal`. Half of them are crashed, and the others are cut off
+        from the network.
         """
         world = self.world
         self._epoch += 1
@@ -327,8 +328,7 @@ class FaultInjector:
         Return True if every other member has all the data that this member's disk could lose.
 
         In that case every majority has the data too. The member's vote can also be lost safely: all the others have
-        reached a term in which it has entries from the leader, so there can be no further election in that term or
-        earlier.
+        reached a term in which it has entries from the leader, so there can be no further election in that term or earlier.
         """
         raft = member.raft
         if raft is None or raft.log.last_term != raft.term:
@@ -367,7 +367,7 @@ class FaultInjector:
         return self._cut(fault, [(target.name, name) for name in self.world.members if name != target.name])
 
     def _mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
-        """Mute each new leader in turn, so that its entries stay on its own disk and the logs diverge (Raft figure 7)."""
+        """Block the outgoing messages of each new leader in turn, so that the members' logs diverge (Raft figure 7)."""
         self._mute_next_leader(fault, self.world.now + fault.duration_ms, [])
         return False  # counted when a second leader is muted
 
@@ -482,7 +482,7 @@ class FaultInjector:
     def _end_block(
         self, take_back: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
     ) -> None:
-        """Lift a cut or a hold, and count `mark` if that releases at least `frames_min` held frames."""
+        """Unblock `pairs` with `take_back`. Increment the counter `mark` if at least `frames_min` delayed frames arrive."""
         before = self._frames_held(pairs)
         take_back(pairs)
         if mark and before - self._frames_held(pairs) >= frames_min:
@@ -657,7 +657,7 @@ class FaultInjector:
         self.world.mend_all(state.cut)
 
     def _cut_again(self, state: _Return, term: int) -> None:
-        """Cut the re-elected leader off, so that it receives only the late replies, after another member has taken over."""
+        """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""
         state.is_cut_again = False
         state.terms.append(term)
         rest = [name for name in self.world.members if name != state.name and name not in state.late]
@@ -742,7 +742,7 @@ class FaultInjector:
         return True
 
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
-        """Count `step_wall_told` once the leader has detected the jump in this process's wall clock."""
+        """Increment the coverage counter `step_wall_told` once the leader detects the jump in this process's wall clock."""
         leader = self.world.leader
         if leader is not None and leader.service.term and process.is_up:
             measured = leader.service.log_clock._walls.get(process.name)
@@ -770,7 +770,7 @@ class FaultInjector:
         return True
 
     def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
-        """Count `drift_felt` once the time measured by the process differs from the time that has really passed."""
+        """Increment the coverage counter `drift_felt` once the process's clock has measurably drifted from simulated time."""
         passed, measured = process.turned_at_ms - since_ms, process.turn_clock_ms - shown_ms
         if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
             self._hit("drift_felt")

@@ -184,7 +184,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
                     if coroutine is not None:
                         coroutine.close()
                 except BaseException:
-                    pass  # it tried to continue
+                    pass  # the coroutine refused to stop
         for _, task in self._failed:
             task._log_traceback = False
         self._unfinished.clear()

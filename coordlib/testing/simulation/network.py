@@ -6,8 +6,9 @@ new wire. Frames on one wire arrive in order. When a wire breaks, its frames are
 busy receiver had read an old socket after a new one. Duplication, replay and corruption occur below the encryption
 layer, which must detect them.
 
-`Network` schedules events and tracks which processes cannot reach each other (`Network.blocked`). In a cut or a hold, a
-member's name refers to its whole host, meaning both the member and its application.
+`Network` schedules events and tracks which processes cannot reach each other (`Network.blocked`). A *cut* blocks traffic until
+the connections time out, whereas a *hold* only delays it. In both, a member's name refers to its whole host, meaning both the
+member and its application.
 """
 
 from __future__ import annotations
@@ -282,7 +283,7 @@ class SimulatedTransport:
         return self.process.is_paused and len(self.inbox) >= INBOX_MAX
 
     def let_through(self, wire: Wire, direction: int) -> None:
-        """Deliver, in order, all the frames that are held on one direction of `wire`."""
+        """Deliver, in order, all the frames that are waiting in one direction of the connection `wire`."""
         events = wire.held[direction]
         wire.in_transit[direction] -= len(events)
         self.inbox.extend(events)
@@ -496,7 +497,11 @@ class Network:
         return self.write_delays[int(self.disk_chance.random() * len(self.write_delays))]
 
     def expect(self, name: str, *kinds: type[CoordError]) -> None:
-        """Allow a member to stop with the given error types, which a fault may cause. With no types, clear the list."""
+        """
+        Declare that the member `name` is expected to stop with one of the error types `kinds`, because of a fault.
+
+        Calling this without any types clears the member's expected errors.
+        """
         self._expected[name] = (*self._expected.get(name, ()), *kinds) if kinds else ()
 
     def note_error(self, name: str, error: CoordError) -> None:
@@ -527,15 +532,16 @@ class Network:
 
     def cut_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
         """
-        Block messages for each (source, destination) pair. Cuts are counted, so a pair cut twice must be restored
-        twice.
+        Block messages for each (source, destination) pair.
+
+        Calls are counted, so a pair that was blocked twice needs two calls to `mend_all`.
         """
         self.cuts.update(pairs if spares_applications else self._of_processes(pairs))
         self.blocked.update(self.cuts)
         self.after(KEEPALIVE_MS, self._reset_cut_links)
 
     def mend_all(self, pairs: Iterable[Pair], *, spares_applications: bool = False) -> None:
-        """Undo one cut for each (source, destination) pair."""
+        """Undo one call to `cut_all` for each (source, destination) pair."""
         self._undo(self.cuts, pairs if spares_applications else self._of_processes(pairs))
 
     def hold_all(self, pairs: Iterable[Pair]) -> None:
@@ -544,7 +550,7 @@ class Network:
         self.blocked.update(self.holds)
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
-        """Undo one hold for each (source, destination) pair, and deliver the messages that are no longer blocked."""
+        """Undo one call to `hold_all` for each (source, destination) pair, and deliver the messages that this unblocks."""
         self._undo(self.holds, self._of_processes(pairs))
 
     def isolate(self, name: str) -> None:
@@ -556,7 +562,7 @@ class Network:
         return [(name, other) for other in others] + [(other, name) for other in others]
 
     def heal(self) -> None:
-        """Remove all cuts and holds, and deliver any held frames."""
+        """Unblock all network traffic, and deliver any frames that were delayed."""
         self.cuts.clear()
         self.holds.clear()
         self.blocked.clear()
@@ -572,7 +578,7 @@ class Network:
         self.let_through()
 
     def let_through(self) -> None:
-        """Deliver all held frames that are no longer blocked, in the order in which they were sent."""
+        """Deliver all delayed frames that are no longer blocked, in the order in which they were sent."""
         for wire in list(self.held):
             is_left = False
             for direction, receiver in enumerate((wire.listener, wire.link.dialer)):

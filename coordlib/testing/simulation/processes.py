@@ -122,11 +122,9 @@ class RunningOperation:
 
     def cancel(self) -> None:
         """
-        Cancel the operation, as `arun` does on task cancellation and `run` does on Ctrl-C. Do nothing if it has
-        finished.
+        Cancel the operation, simulating a cancelled task or Ctrl-C. Do nothing if it has already finished.
 
-        The operation fails with CancelledError once its `with` blocks have exited, unless it catches the error and
-        continues.
+        The operation fails with CancelledError once its `with` blocks have exited, unless it catches the error and continues.
         """
         if not self.is_done:
             self.request = None
@@ -267,7 +265,11 @@ class Guest(Protocol):
 
 
 class SimulatedProcess(BaseDriver[Any]):
-    """A simulated node with its own clock and transport. Each turn runs one iteration of the real driver's loop."""
+    """
+    A simulated node with its own clock and transport.
+
+    The simulation runs it one *turn* at a time. A turn is one iteration of the real driver's main loop.
+    """
 
     world: Network
     name: str
@@ -275,7 +277,7 @@ class SimulatedProcess(BaseDriver[Any]):
     fs: SimulatedFileSystem  # members only
     read_only_claims: Claims | None = None  # simulated processes have the cluster secret
     chance: RandomStream
-    observer: Any  # the world's, or None. Each of its methods takes either members or clients.
+    observer: Any  # the world's observer, or None. Each of its methods takes either members or clients.
     _kernel: Any
     _links: Any
 
@@ -368,7 +370,7 @@ class SimulatedProcess(BaseDriver[Any]):
                 raise CrashNow(f"{self.name}: before a send")
 
     def wake(self) -> None:
-        """Give the process a turn as soon as it can run."""
+        """Schedule an iteration of the process's main loop as soon as the process is able to run."""
         if self._is_ready or self.is_paused or not self.is_up:
             return
         if self._busy_until > self.world.now:
@@ -565,7 +567,7 @@ class _ProcessWatcher:
 
 
 class MemberProcess(SimulatedProcess, MemberDriver):
-    """A simulated member process, which uses the real driver's code to carry out effects. Its disk survives restarts."""
+    """A simulated member process, which uses the real driver's code for disk and network I/O. Its disk survives restarts."""
 
     def __init__(
         self,

@@ -265,7 +265,11 @@ _per_process_values: dict[tuple[ThreadHost, object], Any] = {}
 
 
 def _simulated_per_process_get(self: fork.PerProcess[Any]) -> Any:
-    """Return a separate value for each simulated process, because killing one would break a shared thread pool."""
+    """
+    Replace `PerProcess.get`, so that each simulated process has its own value.
+
+    Otherwise the processes would share objects such as thread pools, and killing one process would break the others.
+    """
     if (host := _host()) is None:
         return _per_process_get(self)
     if (host, self) not in _per_process_values:

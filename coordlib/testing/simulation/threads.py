@@ -99,18 +99,16 @@ class SimulatedThread:
         self.ident = 0
         self.go = allocate_lock()
         self.go.acquire()
-        self.back = (
-            allocate_lock()
-        )  # one for each thread: a stalled thread that continues later must not release another thread's lock
+        # Each thread has its own lock, so that a stalled thread that continues later cannot release another thread's.
+        self.back = allocate_lock()
         self.back.acquire()
         self.serial = 0  # counts its waits, so that the timer of an earlier wait has no effect
         self.is_waiting = False
         self.was_woken = False
         self.is_finished = False
         self.joiners: dict[SimulatedThread, None] = {}
-        self.queue: dict[SimulatedThread, None] | None = (
-            None  # the queue in which it waits, to leave it after a timeout
-        )
+        # The queue in which the thread is waiting, so that it can be removed after a timeout.
+        self.queue: dict[SimulatedThread, None] | None = None
         self.unwindings = 0
 
 
@@ -126,9 +124,8 @@ class ThreadScheduler:
         self.is_running = False  # whether time passes in the world
         self.is_raw = False  # whether new locks and threads are real, regardless of the caller
         self.home = get_ident()
-        self.callback_host: ThreadHost | None = (
-            None  # the process whose callbacks run on the world's own thread
-        )
+        # The process whose callbacks are currently running on the simulation's main thread.
+        self.callback_host: ThreadHost | None = None
         self.threads: dict[SimulatedThread, None] = {}
         self.parked: dict[SimulatedThread, None] = {}  # runnable threads of paused processes
         self.loops: list[tuple[ThreadHost, Any]] = []  # all event loops of the simulation
@@ -153,8 +150,9 @@ class ThreadScheduler:
 
     def makes_simulated(self) -> bool:
         """
-        Return True if a lock created now should be simulated, as it should in a simulated process or the enclosing
-        test.
+        Return True if a lock created by the caller should be a simulated lock.
+
+        This is the case for code in a simulated process, and for the test that controls the simulation.
         """
         if self.is_raw:
             return False
@@ -171,7 +169,11 @@ class ThreadScheduler:
     def spawn(
         self, host: ThreadHost, run: Callable[[], Any], real: threading.Thread | None = None
     ) -> SimulatedThread:
-        """Create a simulated thread that calls `run` in the process `host`. If `real` is given, it must be unstarted."""
+        """
+        Create a simulated thread that calls `run` in the process `host`.
+
+        `real` is the `threading.Thread` to run it on, which must not have been started. By default, a new one is created.
+        """
         count = self._counts[host.name] = self._counts.get(host.name, 0) + 1
         name = f"{host.name}/{count}"
         was_raw, self.is_raw = self.is_raw, True
@@ -224,8 +226,7 @@ class ThreadScheduler:
         if queue is not None:
             queue[thread] = None
         if timeout_seconds is not None:
-            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze
-            # time.
+            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze time.
             self._arm(thread, thread.host.clock() + max(1, math.ceil(round(timeout_seconds * 1000, 6))))
         thread.back.release()
         thread.go.acquire()
@@ -342,8 +343,7 @@ class SimulatedLock:
     """
     A `threading.Lock` for which simulated threads wait in virtual time.
 
-    Waiters acquire the lock in the order in which they asked for it. Outside a simulation, it behaves like a normal
-    lock.
+    Waiters acquire the lock in the order in which they asked for it. Outside a simulation, it behaves like a normal lock.
     """
 
     __slots__ = ("__weakref__", "_real", "_scheduler", "_waiters")

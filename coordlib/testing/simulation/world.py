@@ -27,10 +27,8 @@ class World(Network):
     """A simulated network together with the member and client processes that run on it."""
 
     processes: dict[str, Process]
-    etcd: Any = (
-        # An optional simulated etcd that stores the log; coordlib's own tests set it before the first start.
-        None
-    )
+    # An optional simulated etcd that stores the log; coordlib's own tests set it before the first start.
+    etcd: Any = None
 
     def __enter__(self) -> Self:
         return self
@@ -49,8 +47,7 @@ class World(Network):
         Start or restart a member, using its existing disk.
 
         Args:
-            is_damaged: True if a fault has lost or changed durable data, so that observers should relax their disk
-                checks.
+            is_damaged: True if a fault has lost or changed durable data, so that observers should relax their disk checks.
             is_impostor: True if the disk is empty or belongs to another member. Observers then check that the process
                 has no effect.
 

@@ -377,8 +377,9 @@ class TransportSuite(ABC):
 
     def test_a_disconnected_connection_is_gone_for_good(self) -> None:
         """
-        Check that a closed connection produces no more events, that its id is not reused, and that unknown ids are
-        ignored.
+        Check that a closed connection produces no more events, and that its id is not reused.
+
+        Also check that `disconnect` ignores unknown ids.
         """
         server, client, connection, route = self.open_route()
         server.transport.reply(route, b"late")
@@ -467,8 +468,9 @@ class TransportSuite(ABC):
 
     def test_an_address_that_is_taken_is_refused(self) -> None:
         """
-        Check that binding to an address in use raises `StartError` and does not disturb its owner, even during
-        rotation.
+        Check that binding to an address in use raises `StartError`, and does not disturb the existing listener.
+
+        This must also hold while the secret is being rotated.
         """
         server = self.open()
         bound = server.transport.bind(self.endpoint())

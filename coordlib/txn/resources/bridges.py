@@ -82,9 +82,8 @@ class BridgedPostgreSQL(PostgreSQL):
         return PsycopgConnection(adapted.driver_connection, is_guarded=False)
 
     def close(self) -> None:
-        start_thread(
-            super().close, "coordlib-io"
-        ).result()  # the caller's thread may be running an event loop
+        # Close on a new thread, because the caller's thread may be running an event loop.
+        start_thread(super().close, "coordlib-io").result()
 
     def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
         work = partial(super()._run_on_own, flow)
@@ -106,8 +105,7 @@ class BridgedPostgreSQL(PostgreSQL):
 
 class _OwnConnection:
     """
-    A wrapper that runs an asynchronous connection in a private event loop, so that any thread can use it as a blocking
-    one.
+    A blocking wrapper around an asynchronous connection, which runs in a private event loop and works from any thread.
 
     It is used for finishing branches and for recovery. All other attributes are forwarded to the wrapped
     `DriverConnection`.
@@ -152,8 +150,9 @@ class _AsyncpgConnection:
     @property
     def status(self) -> int:
         """
-        The connection's `TransactionStatus`. A failed transaction is reported as INTRANS until its next statement
-        fails.
+        The connection's `TransactionStatus`.
+
+        A failed transaction is reported as INTRANS until its next statement fails.
         """
         if self.driver.is_closed():
             return TransactionStatus.UNKNOWN

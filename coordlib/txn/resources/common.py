@@ -61,7 +61,7 @@ ANSWER_S: Final = 5.0
 """The timeout for work outside a transaction, such as listing or finishing prepared branches."""
 
 _LOOP_S: Final = 10.0
-"""The time after a transaction's timeout in which the event loop of an asynchronous branch must finish it."""
+"""How long past the transaction's timeout another thread waits for the event loop of an asynchronous branch."""
 
 T = TypeVar("T")
 C = TypeVar("C")
@@ -80,7 +80,7 @@ Rows = list[list[str]]
 
 
 def run(flow: Flow[T]) -> T:
-    """Run a flow to completion with a blocking driver, sending each yielded value straight back, and return its result."""
+    """Run a generator of blocking database operations (a `Flow`) to completion, and return its result."""
     value = None
     while True:
         try:
@@ -91,7 +91,11 @@ def run(flow: Flow[T]) -> T:
 
 
 def stages_of(flow: Flow[Any]) -> Stages:
-    """Wrap a flow for a blocking driver in a generator that pauses wherever the flow yields, and returns its result."""
+    """
+    Wrap a generator of blocking database operations so that it can be advanced one operation at a time.
+
+    This lets one thread interleave the work of several databases. The wrapper returns the result of `flow`.
+    """
     value = None
     while True:
         try:
@@ -102,7 +106,7 @@ def stages_of(flow: Flow[Any]) -> Stages:
 
 
 async def arun(flow: Flow[T]) -> T:
-    """Run a flow to completion with an asynchronous driver, awaiting each yielded value, and return its result."""
+    """Run a generator of asynchronous database operations (a `Flow`), awaiting each one, and return its result."""
     step: Callable[[], Any] = lambda: flow.send(None)  # noqa: E731
     while True:
         try:
@@ -142,8 +146,9 @@ def error_of(kind: type[E], error: BaseException) -> E | None:
 @contextmanager
 def cleaning_up(name: str) -> Iterator[None]:
     """
-    Log and suppress errors while cleaning up after a branch, because raising them would make a known outcome seem
-    uncertain.
+    Log and suppress any error while cleaning up after a branch in the resource `name`.
+
+    Raising the error would make the outcome look uncertain to the caller, although it is already known.
     """
     try:
         yield
@@ -178,8 +183,9 @@ class Failures:
 
     def statement(self, sql: str) -> None:
         """
-        Record a successful statement, in order to track savepoints. Rolling back to a savepoint clears any later
-        failure.
+        Update the list of savepoints after the statement `sql` has succeeded.
+
+        Rolling back to a savepoint clears a failure that occurred after the savepoint was set.
         """
         found = _SAVEPOINTS.match(sql)
         if found is None:
@@ -188,7 +194,7 @@ class Failures:
         if verb == "SAVEPOINT":
             self._savepoints.append(name)
         elif name in self._savepoints:
-            # The newest savepoint with this name, and all after it.
+            # The statement affects the newest savepoint with this name, and all later savepoints.
             position = len(self._savepoints) - 1 - self._savepoints[::-1].index(name)
             del self._savepoints[position + (verb != "RELEASE") :]
             if verb != "RELEASE" and self.error is not None and self._failed_at > position:
@@ -208,10 +214,7 @@ class Failures:
 
 
 class ResourceBase:
-    """
-    The base class of database resources, which holds the name, the tag and the cluster that the resource is registered
-    with.
-    """
+    """The base class of database resources. It holds the resource's name and the cluster that it is registered with."""
 
     def __init__(self, name: str) -> None:
         if not name:
@@ -239,8 +242,7 @@ class ResourceBase:
 
     def open(self, cluster: bytes) -> None:
         """
-        Associate the resource with a cluster, identified by its `gtid.cluster_tag`, whose prepared branches it will
-        manage.
+        Associate the resource with a cluster. `cluster` is the tag returned by `gtid.cluster_tag`.
 
         This does not connect, so that an application can start while its database is down. The server's settings are
         checked on first use, which raises `ConfigError` if one of them is wrong.
@@ -275,7 +277,7 @@ class BranchBase(Generic[R, C]):
     """
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
-    """The attributes that the application may set on a connection of the resource. They are reset for the next transaction."""
+    """The connection attributes that the application may change. They are reset before a pooled connection is reused."""
 
     def __init__(
         self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
@@ -286,7 +288,7 @@ class BranchBase(Generic[R, C]):
         self.bqual = bqual
         self.phase = Phase.ACTIVE
         self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
-        self._watched = 0  # the number from the watchdog
+        self._watched = 0  # the id of the branch's watchdog timer
         self._options = {
             name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)
         }
@@ -296,8 +298,9 @@ class BranchBase(Generic[R, C]):
 
     def _remaining_ms(self) -> int:
         """
-        Return the milliseconds until the transaction's timeout. The result is at least 1, because databases treat 0 as
-        no limit.
+        Return the number of milliseconds until the transaction times out.
+
+        The result is at least 1, because databases treat a timeout of 0 as unlimited.
         """
         return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
 
@@ -322,8 +325,9 @@ class BranchBase(Generic[R, C]):
 
     def _end_as(self, finish: Finish, commit: bool) -> None:
         """
-        Clean up a branch that was asked to prepare, and raise `BranchHeuristic` if `finish` does not match the
-        decision.
+        Mark the branch as ended after the second phase of the commit, and release its connection.
+
+        Raise `BranchHeuristic` if the actual result, `finish`, contradicts the decision `commit` or is unknown.
         """
         # If the answer to PREPARE was lost, a branch that has left no trace was simply never prepared.
         was_never_prepared = self.phase is Phase.PREPARING and finish is Finish.HAZARD
@@ -459,8 +463,9 @@ class PooledResource(ResourceBase, Generic[C, B]):
 
     def _with_connection(self, work: Callable[[C], T]) -> T:
         """
-        Call `work` with a pooled connection. The driver raises an error if the server does not answer within
-        `ANSWER_S`.
+        Call `work` with a pooled connection, and return its result.
+
+        If the server does not answer within `ANSWER_S` seconds, the driver raises its error for a lost connection.
         """
 
         def watched(connection: C) -> T:
@@ -473,7 +478,11 @@ class PooledResource(ResourceBase, Generic[C, B]):
         return self._attempt(watched, lambda: deadline - time.monotonic())
 
     def _attempt(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
-        """Call `use` with an idle connection. Use a new connection if none is idle, or if it is broken and time remains."""
+        """
+        Call `use` with an idle connection, or with a new connection if none is idle.
+
+        If the idle connection turns out to be broken and there is time left, retry once with a new connection.
+        """
         if (idle := self._idle.take()) is not None:
             try:
                 return self._use(idle, use)
@@ -483,7 +492,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
                 if remaining_s() <= 0:
                     raise
             except UsageError:
-                pass  # a thread began a statement on it just as the previous transaction ended
+                pass  # another thread used the connection just as the previous transaction ended
         with fork.connecting():
             connection = self._connect()
         return self._use(connection, use)
@@ -492,7 +501,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
         try:
             return use(connection)
         except ResourceBusy:
-            self._idle.give(connection)  # a search may meet many such branches, and connecting is slow
+            self._idle.give(connection)  # recovery may find many busy branches, and reconnecting is slow
             raise
         except BaseException:
             self._close(connection)

@@ -45,7 +45,7 @@ _HARMLESS: Final = re.compile(
     )""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
-"""Statements that write nothing, and leave no lock or setting that ends with the transaction. A call of a function might."""
+"""Matches statements that neither write nor take a transaction-scoped lock or setting. Bare function calls do not match."""
 
 _MUST_CONTINUE: Final = {
     "psycopg": (
@@ -82,8 +82,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different
-            from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not
-            set.
+            from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not set.
         alias: The database's key in `DATABASES`.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         has_markers: Whether to use the marker table on MariaDB. See `MariaDB`.
@@ -119,7 +118,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     def attach(self, find_transaction: FindTransaction, is_in_any_transaction: Callable[[], bool]) -> None:
         """
-        Let the ORM take part in the transactions of a cluster object. `Cluster.resource` calls this.
+        Make the ORM join a cluster object's transactions automatically. `Cluster.resource` calls this.
 
         Args:
             find_transaction: Returns the caller's transaction on that cluster object.
@@ -150,18 +149,15 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
     def explain_early_release(self) -> str:
-        """
-        Return an explanation if a lock released now would be freed before the enclosing `atomic()` block commits, or
-        "".
-        """
+        """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or "" otherwise."""
         return explain_early_release([self.alias])
 
     def explain_rollback(self) -> str:
         """
-        Return an explanation if the current request has been marked for rollback outside any branch, or "" otherwise.
+        Return an error message if the request is marked for rollback but its connection is not enlisted, or "" otherwise.
 
-        This happens because Django REST framework marks the request without looking up a connection, so no branch is
-        created.
+        This can happen with Django REST framework, which sets the mark without looking up a connection. No branch is created in
+        that case, so there is none to vote against the commit.
         """
         connection = Connection.of_thread(self.alias)
         if connection.is_in_view and connection.owner is None and connection.needs_rollback:
@@ -169,7 +165,11 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return ""
 
     def outside_request(self) -> AbstractContextManager[None]:
-        """See `Framework`. A request with uncommitted work cannot be suspended, so the hook becomes part of it."""
+        """
+        Return a context manager that suspends the `ATOMIC_REQUESTS` transaction while a commit or rollback hook runs.
+
+        If the request has uncommitted work, its transaction cannot be suspended, and the hook runs inside it.
+        """
         connection = Connection.of_thread(self.alias)
         is_in_request = connection.is_in_view and connection.depth == 1 and connection.owner is None
         # The hook must run even if the connection is broken.
@@ -222,13 +222,14 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     def _connect(self) -> Any:
         """
-        Open a connection outside Django's pool, which may be exhausted by requests that are waiting for a branch to
-        finish.
+        Open a database connection outside Django's pool.
+
+        The pool cannot be used, because it may be exhausted by requests that are waiting for a branch to finish.
         """
         connection = django_internals.connect_driver(
             self.alias, partial(connect_within, CONNECT_S, self.driver)
         )
-        if role := self._settings["OPTIONS"].get("assume_role"):  # it owns the prepared transactions
+        if role := self._settings["OPTIONS"].get("assume_role"):  # this role owns the prepared transactions
             connection.execute("SELECT set_config('role', %s, false)", [role])
         return connection
 
@@ -279,8 +280,9 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     def _take_over(self, connection: Connection) -> None:
         """
-        Take over the connection from `ATOMIC_REQUESTS`. Raise `UsageError` if its transaction cannot safely be ended
-        early.
+        End the transaction that `ATOMIC_REQUESTS` has opened, so that a branch can use the connection.
+
+        Raise `UsageError` if that transaction cannot safely be ended early, or if any other `atomic()` block is open.
         """
         if not connection.is_in_view or connection.depth > 1:
             raise UsageError(
@@ -296,7 +298,11 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             )
 
     def _end_empty_request(self, connection: Connection) -> bool:
-        """End the request's database transaction and return True, unless it has work or a snapshot that must be kept."""
+        """
+        Try to end the database transaction that `ATOMIC_REQUESTS` has opened, and return True on success.
+
+        Return False if the transaction has made changes, holds a snapshot or is marked for rollback.
+        """
         if connection.has_changes or connection.needs_rollback:
             return False
         adapter, driver = self.adapter, connection.driver_connection
@@ -336,7 +342,7 @@ class DjangoBranch(OrmBranch[Django]):
         connection.enter_block(self._ensure_begun)
         connection.owner = self
         try:
-            # The application can reach an open connection without Django noticing, so that one must begin right away.
+            # If the connection is already open, begin now, because the application could use it without Django noticing.
             if connection.driver_connection is not None:
                 self._ensure_begun()
         except BaseException:
@@ -425,8 +431,9 @@ class DjangoBranch(OrmBranch[Django]):
 
 class SavepointBranch:
     """
-    A branch for use inside Django's `TestCase`. The test rolls everything back anyway, so the branch is only a
-    savepoint.
+    A branch for use inside Django's `TestCase`.
+
+    It is implemented as a savepoint, because the test case rolls everything back at the end anyway.
     """
 
     is_orm = True
@@ -469,7 +476,11 @@ def _default_name(alias: str, settings: dict[str, Any]) -> str:
 
 
 def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], object]) -> None:
-    """Call a callee's commit hook after its request has ended, temporarily restoring that request's search path and role."""
+    """
+    Call a commit hook with the PostgreSQL search path and role in `tenant`, then restore the previous values.
+
+    A callee's hooks run after its request has ended, when the connection no longer has that request's settings.
+    """
     with db.connections[alias].cursor() as cursor:
         cursor.execute(_TENANT)
         previous = cursor.fetchone()[:2]
@@ -477,9 +488,8 @@ def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], obj
     try:
         hook()
     finally:
-        with db.connections[
-            alias
-        ].cursor() as cursor:  # Django's pool may lend this connection to a request next
+        # Restore the settings, because Django's pool may lend this connection to a request next.
+        with db.connections[alias].cursor() as cursor:
             cursor.execute(_SET_TENANT, previous)
 
 
@@ -491,7 +501,7 @@ def _watching(adapter: Any, driver_connection: object) -> AbstractContextManager
 
 
 def aliases_of(find_transaction: FindTransaction) -> set[str]:
-    """Return the aliases that are registered with a cluster object. See `Django.attach`."""
+    """Return the database aliases that are registered with the cluster object that `find_transaction` belongs to."""
     return {resource.alias for resource in _attached if resource.find_transaction == find_transaction}
 
 
@@ -508,8 +518,9 @@ def _look_up(alias: str) -> Connection:
 
 def _connection_for(own: Connection) -> Connection:
     """
-    Return the connection that the caller should use: the thread's `own` connection, or the branch's in a hosted
-    service.
+    Return the connection that the caller should use, enlisting it in the current transaction if there is one.
+
+    This is normally `own`, the current thread's connection. In a hosted service, each branch has a separate connection.
     """
     alias = own.wrapper.alias
     for resource in _attached:
@@ -536,8 +547,9 @@ def _taken(alias: str) -> UsageError:
 
 def _guard(connection: Connection, sql: object) -> None:
     """
-    Check that `sql` may run on `connection`, in case the application bypassed the lookup by keeping a connection or
-    cursor.
+    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction.
+
+    This catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
     """
     if _connection_for(connection) is not connection:
         raise UsageError(
@@ -558,8 +570,9 @@ def _guard(connection: Connection, sql: object) -> None:
 
 def _watch_request(view: View, atomic_aliases: list[str]) -> View:
     """
-    Wrap a view to mark the `atomic()` blocks that `ATOMIC_REQUESTS` opens, the only blocks that a transaction may take
-    over.
+    Wrap `view` to record which `atomic()` blocks were opened by `ATOMIC_REQUESTS`.
+
+    A coordlib transaction may replace such a block, but not one that the application opened itself.
     """
     if not atomic_aliases:
         return view
@@ -580,8 +593,9 @@ def _watch_request(view: View, atomic_aliases: list[str]) -> View:
 
 def explain_early_release(aliases: Iterable[str]) -> str:
     """
-    Return a message explaining why a lock must not be released if any of `aliases` is in an `atomic()` block, or else
-    "".
+    Return an error message if releasing a lock is unsafe because one of `aliases` is in an `atomic()` block.
+
+    Return "" if the lock can be released safely.
     """
     is_in_loop = asyncio._get_running_loop() is not None
     for alias in aliases:

@@ -121,7 +121,11 @@ class Connection:
         return bool(self.wrapper.run_on_commit)
 
     def take_hooks(self) -> list[Callable[[], object]]:
-        """Remove and return the hooks of `on_commit`. Django has already dropped those of savepoints that were rolled back."""
+        """
+        Remove and return the pending `on_commit` hooks.
+
+        Django has already discarded any hooks that were registered in a savepoint that was rolled back.
+        """
         hooks, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
         return [hook for _, hook, _ in hooks]
 
@@ -156,8 +160,9 @@ class Connection:
     @contextmanager
     def internal_use(self) -> Iterator[None]:
         """
-        Temporarily hide all `atomic()` blocks, because `connect()` would discard them and `set_autocommit()` would
-        fail.
+        Hide all open `atomic()` blocks from Django while coordlib itself uses the connection.
+
+        Otherwise Django's `connect()` would discard the blocks, and `set_autocommit()` would fail.
         """
         blocks = self._swap(_Transaction(False, [], [], []))
         self.is_internal = True
@@ -170,7 +175,11 @@ class Connection:
 
     @contextmanager
     def suspending_request(self) -> Iterator[None]:
-        """Run the block in autocommit mode, although `ATOMIC_REQUESTS` is in effect. No database transaction may be open."""
+        """
+        Temporarily switch to autocommit mode inside a view that uses `ATOMIC_REQUESTS`.
+
+        The caller must have ended the request's database transaction first.
+        """
         wrapper = self.wrapper
         request = self._swap(_Transaction(False, [], [], []))
         self.is_in_view = False
@@ -181,9 +190,8 @@ class Connection:
             try:
                 wrapper.set_autocommit(False)
             except BaseException:
-                request = request._replace(
-                    needs_rollback=True
-                )  # the rest of the view must not commit piecemeal
+                # The remaining statements of the view must not be committed one by one.
+                request = request._replace(needs_rollback=True)
                 raise
             finally:
                 self.is_in_view = True
@@ -196,8 +204,9 @@ class Connection:
 
     def begin_savepoint(self) -> Callable[[bool], None]:
         """
-        Create a savepoint. Return a function, callable from any thread, that keeps the changes (True) or undoes them
-        (False).
+        Create a savepoint, and return a function that ends it.
+
+        Call the function, from any thread, with True to keep the changes or with False to roll them back.
         """
         wrapper, hook_count = self.wrapper, len(self.wrapper.run_on_commit)
         wrapper.validate_no_broken_transaction()
@@ -225,7 +234,7 @@ class Connection:
 
         Args:
             connect: Called with a function that opens a connection, and with the keyword arguments for it.
-            watch: Returns a context manager that limits the health check of a driver's connection.
+            watch: Returns a context manager that puts a timeout on the health check of a driver's connection.
         """
         wrapper = self.wrapper
 
@@ -272,8 +281,9 @@ def driver_of(alias: str) -> str:
 
 def connect_driver(alias: str, connect: Callable[..., T]) -> T:
     """
-    Open a raw connection outside Django's pool, by passing the driver's connect function and its arguments to
-    `connect`.
+    Open a raw driver connection to the database `alias`, bypassing Django's pool.
+
+    `connect` is called with the driver's own connect function and the connection parameters.
     """
     wrapper = db.connections.create_connection(alias)
     return connect(wrapper.Database.connect, **wrapper.get_connection_params())
@@ -281,8 +291,9 @@ def connect_driver(alias: str, connect: Callable[..., T]) -> T:
 
 def replace_lookup(look_up: Callable[[str], Connection]) -> None:
     """
-    Patch `connections[alias]` to call `look_up`. `connections.all()` still returns the current thread's own
-    connections.
+    Patch Django so that `connections[alias]` calls `look_up`.
+
+    `connections.all()` still returns the current thread's own connections.
     """
 
     def get(handler: ConnectionHandler, alias: str) -> BaseDatabaseWrapper:

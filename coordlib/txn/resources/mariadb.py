@@ -75,11 +75,11 @@ _DENIED: Final = (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR)
 _CONFLICTS: Final = (_LOCK_WAIT, *_ROLLED_BACK)
 
 _DETACHED_S: Final = 0.5
-"""How long other connections leave a branch alone after its own has closed. The server needs only microseconds."""
+"""How long to wait after a branch's connection closes before finishing it on another. The server needs only microseconds."""
 
 _DETACHED_MAX: Final = 10_000
 _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
-"""This is longer than the log keeps an outcome. An older branch that has vanished is a HAZARD."""
+"""How long marker rows are kept, which is longer than the log keeps outcomes. An older branch that has vanished is a HAZARD."""
 _PRUNED_MAX: Final = 10_000
 
 _CREATE: Final = (
@@ -101,7 +101,7 @@ class _Timeouts(NamedTuple):
 
     row_lock_s: int
     table_lock_s: int
-    statement_s: float  # 0: none
+    statement_s: float  # 0 means no timeout
     idle_s: int
 
 
@@ -261,7 +261,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
     # -- recovery
 
     def prepared(self) -> list[PreparedBranch]:
-        """List the branches of this resource and cluster that are prepared on the server."""
+        """Return the prepared branches on the server that belong to this resource and cluster."""
         cluster = self.cluster
         rows = self._with_connection(lambda connection: _listing(connection, self._has_markers))
         found = []
@@ -311,8 +311,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
 
     def finish_on(self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
-        Commit or roll back a prepared branch on `connection`, without waiting for the branch's original connection to
-        close.
+        Commit or roll back a prepared branch on `connection`.
+
+        Unlike `finish`, this does not check that the connection which prepared the branch has closed.
         """
         try:
             _execute(connection, f"XA {'COMMIT' if commit else 'ROLLBACK'} {self.xid(gtid, bqual)}")
@@ -324,8 +325,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
 
     def _was_committed(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool | None:
         """
-        Return whether a branch that the server does not recognise was committed, or None if there is no proof either
-        way.
+        Use the marker table to determine whether a branch that the server does not recognise was committed.
+
+        Return None if there is no proof either way.
 
         Raises:
             ResourceBusy: The branch is still open on another connection.
@@ -348,10 +350,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return None if horizon is not None and gtid < horizon else False
 
     def _is_marked(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool:
-        """
-        Return True if the branch's row in the marker table has been committed. Raise `ResourceBusy` if the row is
-        locked.
-        """
+        """Return True if the marker table has a committed row for the branch. Raise `ResourceBusy` if the row is locked."""
         key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
         try:
             row = _row(connection, f"SELECT 1 FROM {self._markers} WHERE {key} LOCK IN SHARE MODE NOWAIT")
@@ -439,7 +438,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
             self._set_session(limited, f"GET_LOCK('{self._lock}', 0)")
             _execute(self.connection, f"XA START {self._xid}")
         except BaseException:
-            self._disconnect()  # it must not be used with the branch's settings
+            self._disconnect()  # the connection must not be reused with the branch's settings
             raise
 
     @property
@@ -448,14 +447,14 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
 
     def detach(self) -> bool:
         """
-        Move the socket from the application's connection object to the branch, because a prepared branch needs to keep
-        it.
+        Take the socket away from the application's connection object, and keep it for this prepared branch.
 
-        Always return False, to indicate that the application's connection is no longer usable.
+        MariaDB ties a prepared branch to its connection for as long as that connection is open. Always return False, to
+        indicate that the application's connection is no longer usable.
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self.connection = pymysql_internals.reclaim(self.connection)
-        self._give_back = Connection.close  # it has the application's settings, so the resource cannot use it
+        self._give_back = Connection.close  # not pooled, because it has the application's settings
         return False
 
     def has_snapshot(self) -> bool:
@@ -471,7 +470,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
             _execute(self.connection, f"XA PREPARE {self._xid}")
         except pymysql.MySQLError as exc:
             if _code(exc) not in _ROLLED_BACK:
-                raise  # it may be prepared
+                raise  # the branch may have been prepared
             self._rollback_unprepared()
             raise BranchFailed(f"{self.resource.name!r} refused to prepare: {_text(exc)}") from exc
         self.phase = Phase.PREPARED
@@ -537,7 +536,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
     def _finish(self, commit: bool) -> None:
         """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self.phase is Phase.PREPARING:
-            self._disconnect()  # this rolls it back unless it is prepared
+            self._disconnect()  # this rolls the branch back unless it is prepared
         if self.connection.open:
             finish = self.resource.finish_on(self.connection, self.gtid, self.bqual, commit)
         else:
@@ -585,7 +584,7 @@ _WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNOREC
 
 class _StatementWatch:
     """
-    An observer of each statement on a connection, and of its result.
+    A monitor that intercepts the statements on a connection, in order to detect failures and table access.
 
     Attributes:
         has_used_tables: Whether a statement may have read or written a table.
@@ -643,8 +642,9 @@ def _execute(connection: Connection, sql: str, parameters: Any = None) -> Cursor
 
 def _exchange(connection: Connection, send: Callable[..., int], *arguments: Any) -> int:
     """
-    Call `send`, and close the connection if the call is interrupted, so that the next statement cannot read a stale
-    reply.
+    Call `send` to exchange a message with the server, and close the connection if the call is interrupted.
+
+    Otherwise the next statement could read the reply to the interrupted one.
     """
     try:
         return send(*arguments)
@@ -671,7 +671,11 @@ def _listing(connection: Connection, has_markers: bool) -> list[tuple[int, int, 
 
 
 def _prune(connection: Connection) -> None:
-    """Delete old marker rows, and record the cut-off point before which a missing marker no longer proves a rollback."""
+    """
+    Delete old rows from the marker table.
+
+    The cut-off time is stored in the table too, because a missing marker proves a rollback only for newer transactions.
+    """
     oldest, newest = _row(connection, f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
     if newest is None:
         return

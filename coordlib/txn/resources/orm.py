@@ -1,5 +1,5 @@
 """
-What the resources for Django and SQLAlchemy share.
+Code shared by the Django and SQLAlchemy resources.
 
 An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that connection. From
 then on it forwards to a branch of the PostgreSQL or MariaDB adapter.
@@ -29,8 +29,9 @@ R = TypeVar("R", bound=ResourceBase)
 
 class CurrentTransaction(Protocol):
     """
-    The interface through which an ORM resource uses the caller's transaction. See
-    `api.transactions.enlisting.AutoEnlister`.
+    The interface through which an ORM resource uses the caller's transaction.
+
+    See `api.transactions.enlisting.AutoEnlister`.
     """
 
     @property
@@ -45,10 +46,7 @@ class CurrentTransaction(Protocol):
 
     @property
     def blocks_event_loop(self) -> bool:
-        """
-        True if the transaction was begun by a plain `with` in a coroutine, so that its commit will block the event
-        loop.
-        """
+        """True if the commit will block an event loop, because a coroutine used `with` instead of `async with`."""
 
     def connection_to(self, resource: object) -> Any:
         """Enlist a resource if necessary, and return its connection."""
@@ -107,10 +105,10 @@ class OrmBranch(Generic[R]):
     def mark_as_callee(self) -> None:
         self.is_callee = True
 
-    # -- the ORMs differ in these
+    # -- implemented by each ORM
 
     def _check(self) -> None:
-        """Raise `BranchFailed` if the ORM would not commit."""
+        """Raise `BranchFailed` if the ORM's transaction cannot commit, for example because it is marked for rollback."""
         raise NotImplementedError
 
     def _integrity_error(self, cause: BaseException) -> Exception:
@@ -225,8 +223,9 @@ def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **
 
 def watching_if_open(fileno: Callable[[], int], seconds: float) -> AbstractContextManager[None]:
     """
-    Return a context manager that shuts down the socket after `seconds`, or does nothing if the socket is already
-    closed.
+    Return a context manager that shuts down a socket if the block takes longer than `seconds`.
+
+    `fileno` returns the socket's file descriptor. If the socket is already closed, the context manager does nothing.
     """
     try:
         return watching(fileno(), seconds)

@@ -96,7 +96,11 @@ _PREPARED: Final = (
 
 
 class DriverConnection(Protocol):
-    """The interface that the adapter needs from a driver's connection. Its flows raise psycopg's errors for every driver."""
+    """
+    The interface that the PostgreSQL adapter needs from a driver's connection.
+
+    Implementations raise psycopg's exceptions, whichever driver they wrap.
+    """
 
     @property
     def driver(self) -> Any:
@@ -133,7 +137,7 @@ class DriverConnection(Protocol):
         """Run statements without beginning a transaction, and return the rows of a query."""
 
     def begin(self, settings: str) -> Flow[None]:
-        """Begin a transaction with the driver's options, and run the statements `settings` in it."""
+        """Begin a transaction with the connection's configured options, and run the SQL in `settings` inside it."""
 
     def prepare(self, sql: str) -> Flow[None]:
         """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
@@ -148,7 +152,7 @@ class _Server(NamedTuple):
 
     version: int
     statement_timeout_ms: int  # 0 if there is none
-    system: int  # as in the evidence
+    system: int  # a hash of the server's system identifier
     allows_prepared_statements: bool
 
 
@@ -176,10 +180,8 @@ class PostgreSQL(
         connect: A function that returns a new connection, as an alternative to `conninfo`. It runs on another thread.
         configure: Called with each new blocking connection, in a transaction of its own. Not supported in async code.
         idle_max: The maximum number of idle connections to keep.
-        is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power
-            failure.
-        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to
-            `connect`.
+        is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power failure.
+        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to `connect`.
     """
 
     def __init__(
@@ -209,7 +211,7 @@ class PostgreSQL(
         self._configure = configure
         self._is_durable = is_durable
         self._async_idle: IdleConnections[DriverConnection] = IdleConnections(idle_max, self._close)
-        self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # by the driver's connection
+        self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # keyed by driver connection
 
     def close(self) -> None:
         super().close()
@@ -327,8 +329,9 @@ class PostgreSQL(
 
     def inspect_gen(self, connection: DriverConnection) -> Flow[_Server]:
         """
-        Return the cached settings of the connection's server, reading them on first use. Raise `ConfigError` if one is
-        wrong.
+        Return the settings of the server behind `connection`. They are read once per connection and cached.
+
+        Raise `ConfigError` if the server's version or configuration is not supported.
         """
         if (known := self._servers.get(connection.driver)) is not None:
             return known
@@ -360,7 +363,7 @@ class PostgreSQL(
     # -- recovery
 
     def prepared(self) -> list[PreparedBranch]:
-        """List the branches of this resource and cluster that are prepared in this database."""
+        """Return the prepared branches in this database that belong to this resource and cluster."""
         cluster, found = self.cluster, []
         for gid, xid, owner, since in self._run_on_own(lambda connection: connection.execute(_PREPARED)):
             names = parse_postgresql_gid(cluster, gid)
@@ -473,7 +476,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             self._connection.close()
 
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
-        """Finish the branch on one of the resource's own connections."""
+        """Commit or roll back the prepared branch on a pooled connection, instead of the connection that prepared it."""
         raise NotImplementedError
 
     def begin_gen(self, *, may_continue: bool = False) -> Flow[None]:
@@ -502,7 +505,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             raise
 
     def _settings(self, server: _Server) -> str:
-        # These cannot be a query with set_config(), after which the application could no longer choose the isolation level.
+        # Use SET rather than SELECT set_config(), because the application cannot choose an isolation level after a query.
         timeout_ms = self._remaining_ms()
         settings = (
             f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "
@@ -517,8 +520,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         """
         Check that the application has not ended the branch's transaction, and that the transaction has not failed.
 
-        Return the packed transaction number, system id and timeline if the branch has written anything, and b""
-        otherwise.
+        Return the packed transaction number, system id and timeline if the branch has written anything, and b"" otherwise.
 
         Raises:
             BranchFailed: The check has failed, and the branch has been rolled back.
@@ -535,7 +537,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             setting, xid, timeline, _ = row
             if setting == self._setting:
                 return _EVIDENCE.pack(int(xid), self._system, int(timeline, 16)) if xid else b""
-            problem = _ENDED_IN_SQL  # and it has begun another one
+            problem = _ENDED_IN_SQL  # the application has also begun a new transaction
         yield from self._rollback_unprepared_gen()
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
         if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
@@ -577,7 +579,7 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             yield from self._connection.prepare(f"SELECT; PREPARE TRANSACTION '{self._gid}'")
         except psycopg.Error as exc:
             if not self.is_connected:
-                raise  # it may be prepared
+                raise  # the branch may have been prepared
             yield from self._rollback_unprepared_gen()
             raise BranchFailed(f"{self.resource.name!r} refused to prepare: {_text(exc)}") from exc
         self.phase = Phase.PREPARED
@@ -652,8 +654,9 @@ class PostgreSQLBranch(_Branch):
 
     def detach(self) -> bool:
         """
-        Hand a prepared branch's connection back to its owner and return True. Another connection will finish the
-        branch.
+        Stop using the connection of this prepared branch, which will be finished on another connection.
+
+        Always return True, to indicate that the application can continue to use its connection.
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self._unwatch()
@@ -676,7 +679,11 @@ class PostgreSQLBranch(_Branch):
         self.resource.run(self._rollback_gen())
 
     def in_stages(self, method: str) -> Stages | None:
-        """Return the "prepare" or "commit" step as resumable stages, or None if the step might have to block to connect."""
+        """
+        Return a generator that runs "prepare" or "commit" in steps, so that one thread can drive several branches.
+
+        Return None if the operation cannot be split up, for example because it may need to open a connection.
+        """
         if self._connection.is_blocking and method == "prepare":
             return stages_of(self._prepare_gen())
         if self._connection.is_blocking and method == "commit" and self._can_finish_here:
@@ -730,8 +737,9 @@ def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bo
 
 def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
     """
-    Run `sql`, retrying as the prepared transaction's owner (such as a tenant's role) if the current role lacks
-    permission.
+    Run `sql`, which commits or rolls back the prepared transaction `gid`.
+
+    If the current role lacks permission, retry as the role that owns the transaction, such as a tenant's role.
     """
     try:
         yield from connection.execute(sql)
@@ -750,7 +758,9 @@ def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> F
 
 def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool | None]:
     """
-    Return whether a branch that is no longer prepared has committed, or None if its evidence does not prove either.
+    Determine whether a branch that is no longer prepared was committed, using the transaction number in `bqual`.
+
+    Return None if there is no proof either way.
 
     Raises:
         ResourceBusy: The server is still working on the transaction.
@@ -768,7 +778,7 @@ def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool 
     if _system_tag(system) != its_system:
         return None
     if status == "aborted":
-        return False  # even if the number was reused, because ours was lost in that case
+        return False  # if the number was reused, our transaction was lost, so it did not commit either
     if int(timeline, 16) != its_timeline:
         return None  # after a restore or a promotion, the number may belong to another transaction
     if status == "in progress":

@@ -123,7 +123,11 @@ class PsycopgConnection:
         ]
 
     def reclaim(self) -> PsycopgConnection:
-        """Move the session to a new connection object, because the application may have kept the old one or its cursors."""
+        """
+        Move the database session to a new connection object, and return that object.
+
+        The old object is disabled, because the application may still have a reference to it or to its cursors.
+        """
         lent = self.driver
         driver = type(lent)(lent.pgconn)
         vars(driver).update(vars(lent))

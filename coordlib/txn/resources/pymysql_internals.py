@@ -20,11 +20,15 @@ else:
 
 
 def connect(dial: Callable[..., Connection], /, **parameters: Any) -> Connection:
-    """Call `pymysql.connect` or a wrapper of it. `connect_timeout` is 5 s by default, and also covers the server's greeting."""
+    """
+    Open a connection by calling `dial`, which is `pymysql.connect` or a wrapper around it.
+
+    `connect_timeout` defaults to 5 seconds, and also limits the wait for the server's greeting.
+    """
     timeout_s = parameters.get("connect_timeout", CONNECT_S)
     connection = dial(**{"connect_timeout": timeout_s, "read_timeout": timeout_s, **parameters})
     if "read_timeout" not in parameters:
-        vars(connection)["_read_timeout"] = None  # it must not limit statements
+        vars(connection)["_read_timeout"] = None  # the connect timeout must not apply to statements
     return connection
 
 
@@ -54,7 +58,11 @@ def stop_intercepting(connection: Connection) -> None:
 
 
 def reclaim(lent: Connection) -> Connection:
-    """Move the socket to a new connection object, because the application may have kept the old one or its cursors."""
+    """
+    Move the socket of `lent` to a new connection object, and return that object.
+
+    `lent` is disabled, because the application may still have a reference to it or to its cursors.
+    """
     connection = copy.copy(lent)
     vars(lent).update(_sock=None, _rfile=None, query=_refuse)
     return connection

@@ -86,7 +86,7 @@ class _EngineResource(ResourceBase):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} over {self._adapter!r}>"
 
-    # -- the two flavours differ in these
+    # -- implemented by the sync and async subclasses
 
     def _make_adapter(self, options: dict[str, Any]) -> Any:
         raise NotImplementedError
@@ -198,11 +198,9 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
-        engine: An engine for `postgresql+psycopg`, or for `mariadb+pymysql` or `mysql+pymysql` if the server is
-            MariaDB.
+        engine: An engine for `postgresql+psycopg`, or for `mariadb+pymysql` or `mysql+pymysql` if the server is MariaDB.
         connect_timeout: The number of seconds that the engine may take to connect, unless its URL or `connect_args` set
-            a timeout. It also limits `pool_pre_ping` and a `creator`, which is called on another thread for that
-            purpose.
+            a timeout. It also limits `pool_pre_ping` and a `creator`, which is called on another thread for that purpose.
         options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
 
     Raises:
@@ -241,10 +239,7 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         return connect_in_time(creator, lambda late: late.close(), self._connect_timeout)
 
     def resolve(self, target: object) -> object:
-        """
-        Return the current thread's or request's session if `target` is a `scoped_session`, and otherwise `target`
-        itself.
-        """
+        """Return the current session if `target` is a `scoped_session`, and otherwise `target` itself."""
         return target() if isinstance(target, scoped_session) else target
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLAlchemyBranch:
@@ -407,7 +402,7 @@ class _Stage(Enum):
     OPEN = auto()
     SEALED = auto()  # the session has flushed for the last time
     ENDED = auto()  # the database has ended or prepared the transaction, and SQLAlchemy may follow
-    ABANDONED = auto()  # the background finishes the branch, and the application must roll back
+    ABANDONED = auto()  # recovery finishes the branch, and the application must roll back its session
 
 
 class SQLAlchemyBranch(OrmBranch[_EngineResource]):
@@ -434,17 +429,15 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         self.connection: Connection | None = None
         self.is_orm = self.session is not None
         self._target = target
-        self._must_close = owns_session  # also once the application has closed it
+        self._must_close = owns_session  # also set when the application calls `close()`
         self._was_twophase = self.session is not None and self.session.twophase
-        self._context = copy_context()  # it is inside the transaction
+        self._context = copy_context()  # a context in which the transaction is current
         self._stage = _Stage.OPEN if self.is_orm else _Stage.SEALED
         self._failure: Exception | None = None  # why the branch cannot commit
-        self._unreported: Exception | None = (
-            None  # an error of the last flush, which `close()` could not raise
-        )
-        self._unannounced: Session | None = (
-            None  # it has left the branch, and its listeners still need the outcome
-        )
+        # An error from the final flush, which `close()` could not raise.
+        self._unreported: Exception | None = None
+        # A session that has been detached from the branch, but whose listeners have not received the outcome yet.
+        self._unannounced: Session | None = None
         self._check_target(target)
         self._transaction = target.begin()
         if isinstance(target, Session):
@@ -483,7 +476,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     def begin_on(self, connection: Connection) -> None:
         """Begin the underlying database branch on the connection that the session has just acquired."""
         if connection is self.connection and self._failure is None:
-            return  # it has begun a savepoint
+            return  # the session has only begun a savepoint
         try:
             with self._recording_failure():
                 if self._failure is not None:
@@ -493,7 +486,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
                 self.connection = connection.execution_options(**{_BRANCH: self})
                 self._branch = self.resource.begin_on(connection, self.gtid, self.bqual, self._remaining_s)
         except BaseException:
-            connection.invalidate()  # the session keeps it, and would run its next statement outside of the branch
+            connection.invalidate()  # otherwise the session would run its next statement outside the branch
             raise
 
     def handle_before_commit(self, session: Session) -> None:
@@ -526,8 +519,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     def _close_session(self) -> None:
         """
-        Handle `Session.close` without rolling back a callee's work, since frameworks close sessions before the callee
-        votes.
+        Replace `Session.close` while the session is enlisted.
+
+        Web frameworks close the session before a callee has voted, which would roll its work back. A callee's session is
+        therefore only flushed here, and is closed when the branch releases it.
         """
         assert self.session is not None
         if not self.is_callee or self._stage is _Stage.ABANDONED:
@@ -535,7 +530,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             return
         self._must_close = True
         if self.needs_seal:
-            # This cannot wait, because listeners and Flask-SQLAlchemy's choice of an engine may need the request.
+            # Flush now, because listeners and Flask-SQLAlchemy's choice of an engine may need the request context.
             try:
                 self.seal()
             except Exception as error:
@@ -589,8 +584,9 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     def in_stages(self, method: str) -> Stages | None:
         """
-        Return the step as resumable stages, or None before the session's final flush, because its listeners could
-        block.
+        Return a generator that runs "prepare" or "commit" in steps, or None if the operation cannot be split up.
+
+        The result is always None until the session's final flush, because the flush calls listeners that may block.
         """
         return None if self.needs_seal else super().in_stages(method)
 
@@ -604,8 +600,9 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     def abandon(self) -> None:
         """
-        Leave the branch to background recovery. The application's session is unusable until it is rolled back or
-        closed.
+        Leave the branch to background recovery.
+
+        The application must roll back or close its session before using it again.
         """
         if not self._must_close and not self._is_released:
             self._stage, self._failure = _Stage.ABANDONED, self._failure or self._ended_by_application()
@@ -614,8 +611,8 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     def _check(self) -> None:
         if self.needs_seal:
-            # A service's call has returned. In its context, the listeners cannot write outside of the transaction.
-            with suppress(Exception):  # it is kept in `_failure`
+            # The service call has already returned. Restore its context, so that listeners write inside the transaction.
+            with suppress(Exception):  # the error is kept in `_failure`
                 self._context.run(self.seal)
         if not self._can_commit:
             why = self._failure or "a flush has failed"
@@ -644,7 +641,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
                     self.session.expunge_all()
                     self._unannounced = self.session
         except BaseException:
-            self._must_close = True  # a listener has failed, which leaves the session halfway
+            self._must_close = True  # a failed listener leaves the session in an inconsistent state
             raise
         finally:
             self._unlink()

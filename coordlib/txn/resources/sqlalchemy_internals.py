@@ -34,7 +34,7 @@ def seal(transaction: SessionTransaction) -> None:
 
 
 def announce_outcome(session: Session, is_committed: bool) -> None:
-    """Call the listeners of `after_commit` or `after_rollback` for a transaction that the session has already left."""
+    """Call the session's `after_commit` or `after_rollback` listeners, without committing or rolling back anything."""
     (session.dispatch.after_commit if is_committed else session.dispatch.after_rollback)(session)
 
 
@@ -50,7 +50,9 @@ def wrap_connecting(
     watch_ping: Callable[[Any], AbstractContextManager[None]],
 ) -> None:
     """
-    Wrap the steps by which an engine gets a connection. Only the first call for an engine has an effect.
+    Install hooks around the functions that `engine` uses to open and check connections.
+
+    Only the first call for an engine has an effect.
 
     Args:
         connect: Called with the driver's function and its keyword arguments, after the listeners of `do_connect`.

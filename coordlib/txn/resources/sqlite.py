@@ -55,8 +55,8 @@ class _Connection(sqlite3.Connection):
     """A SQLite connection that records failed statements, and prevents the application from ending the transaction."""
 
     failures: Failures
-    allows_all = True  # statements of the resource itself
-    lent_as: _Proxy | None = None  # to a live branch
+    allows_all = True  # true while the resource runs its own statements
+    lent_as: _Proxy | None = None  # the proxy of the branch that is using this connection
 
     def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
         if self.allows_all:
@@ -88,10 +88,7 @@ class _Connection(sqlite3.Connection):
 
     @contextlib.contextmanager
     def own_statements(self) -> Iterator[None]:
-        """
-        Temporarily lift the restrictions on statements and reset the row factories, so that the resource can run its
-        own SQL.
-        """
+        """Let the resource run its own SQL, by temporarily allowing all statements and resetting the row factories."""
         factories = self.row_factory, self.text_factory
         self.allows_all, self.row_factory, self.text_factory = True, None, str
         try:
@@ -128,7 +125,7 @@ class _Proxy(sqlite3.Connection):
 
 
 class _Cursor(sqlite3.Cursor):
-    lent_as: _Proxy | None = None  # that of its connection when it was made
+    lent_as: _Proxy | None = None  # the connection's proxy at the time when the cursor was created
 
     def execute(self, *arguments: Any) -> Any:
         return self._watched(super().execute, arguments)
@@ -167,8 +164,7 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
             tx.enlist(notes).execute("CREATE TABLE IF NOT EXISTS notes (text)")
 
     SQLite has no two-phase commit, so it must be alone in its transaction. Using another database, a service, an HTTP
-    call, replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or
-    around it.
+    call, replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or around it.
 
     Args:
         name: The name of the resource, which must be unique within the cluster object.
@@ -228,8 +224,9 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
-        Raise `UsageError`, because SQLite never prepares, so the branch must belong to another database with the same
-        name.
+        Raise `UsageError`, because SQLite has no prepared branches.
+
+        This can only be called if a different database has been registered under the same name.
         """
         raise UsageError(f"{self.name!r} is a SQLite database, and has no prepared branches")
 
@@ -318,7 +315,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         self.session = connection.lent_as = _Proxy(connection)
         with connection.own_statements():
             self._limit_waiting()
-            # Lock for writing at once. A transaction that reads first cannot write any more after another one has written.
+            # Take the write lock now. A transaction that starts by reading cannot write once another transaction has written.
             connection.execute("BEGIN IMMEDIATE")
         self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
 

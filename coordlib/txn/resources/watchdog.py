@@ -52,8 +52,7 @@ class Watchdog:
         """
         Shut down a socket after `seconds`. Return a number that can be passed to `unwatch` to cancel this.
 
-        A socket with an unread reply gets an extra `GRACE_SECONDS`, because its thread may be waiting for another
-        server.
+        A socket with an unread reply gets an extra `GRACE_SECONDS`, because its thread may be waiting for another server.
 
         Raises:
             OSError: The socket is closed.
@@ -72,10 +71,7 @@ class Watchdog:
         return number
 
     def unwatch(self, number: int) -> None:
-        """
-        Cancel a timer that was started by `watch` or `call_after`. Do nothing if it has already fired or been
-        cancelled.
-        """
+        """Cancel a timer started by `watch` or `call_after`, unless it has already fired or been cancelled."""
         with self._lock:
             self._watched.pop(number, None)
 
@@ -144,8 +140,7 @@ def connect_in_time(connect: Callable[[], C], close: Callable[[C], object], seco
     """
     Call `connect` on another thread, and raise `TimeoutError` if it has not returned after `seconds`.
 
-    After a timeout, the thread keeps running until the driver gives up. A connection that arrives late is passed to
-    `close`.
+    After a timeout, the thread keeps running until the driver gives up. A connection that arrives late is passed to `close`.
     """
     attempt = start_thread(connect, "coordlib-connect")
 
