@@ -1,5 +1,5 @@
 """
-Runners for operations, which are generators of requests, pauses and I/O that work with both threads and asyncio.
+Runs operations, which are written once as generators and can then be executed by threads or by asyncio.
 
 Start with `request`, which defines the steps and runs them in a thread. `tasks` runs them in asyncio, `parallel` runs
 several steps concurrently, and `pool` provides the worker threads.

@@ -1,4 +1,4 @@
-"""Running several blocking I/O steps of the application concurrently, on behalf of one waiting thread."""
+"""Runs several blocking I/O calls concurrently while the calling thread waits for all of them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ IDLE_SECONDS: Final = 1.0
 """How long an idle helper thread is kept for reuse. Starting a thread costs about as much as the work that it does."""
 
 Stages: TypeAlias = Generator[None, None, Any]
-"""Blocking I/O as a generator that yields between sending each message and waiting for its reply, and returns the result."""
+"""
+A blocking I/O call written as a generator, so that one thread can interleave several such calls.
+
+The generator yields after sending each message, before it waits for the reply. It returns the call's result.
+"""
 
 Ended: TypeAlias = tuple[Any, Exception | None]
 """The outcome of a step, as a pair of its result and its exception (None if it succeeded)."""
@@ -32,8 +36,8 @@ def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
     """
     Run all `steps` concurrently, and return a (result, exception) pair for each of their keys.
 
-    The calling thread interleaves all steps that are split into stages, or runs the first step if there are none. Every
-    other step runs in a worker thread with a copy of the current context.
+    The calling thread interleaves all steps that are generators, or runs the first step if there are none. Every other
+    step runs in a worker thread with a copy of the current context.
 
     Raises:
         BaseException: The calling thread was interrupted. This is only raised once no step is running any longer, so

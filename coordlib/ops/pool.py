@@ -21,7 +21,11 @@ Work: TypeAlias = Callable[[], None]
 
 
 def join(thread: threading.Thread, timeout_seconds: float) -> None:
-    """Wait for `thread` to finish. Return at once if it is the current thread, or if a signal has interrupted its start."""
+    """
+    Wait up to `timeout_seconds` for `thread` to finish.
+
+    Unlike `Thread.join`, this returns immediately if `thread` is the current thread or has not started yet.
+    """
     with suppress(RuntimeError):  # raised in both cases
         thread.join(timeout_seconds)
 
@@ -153,7 +157,7 @@ class WorkerPool:
                 return work
 
     def _retire(self) -> bool:
-        """Remove the current idle thread from the pool and return True, unless newly submitted work may depend on it."""
+        """Try to remove the current idle thread from the pool. Return False if it may be needed for newly submitted work."""
         if not self._lock.acquire(blocking=False):
             return False
         try:

@@ -80,7 +80,11 @@ def wait_in_loop(
 
 
 def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
-    """Cancel an operation whose task is being destroyed. Its loop is closed, so only detached requests can still be sent."""
+    """
+    Cancel an operation whose asyncio task is being destroyed.
+
+    The event loop is closed, so the operation can only clean up with requests that do not wait for a reply.
+    """
     try:
         step = operation.throw(asyncio.CancelledError())
         while isinstance(step, Request) and step.is_detached:
@@ -92,7 +96,7 @@ def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
 
 
 async def _perform(driver: RequestDriver, step: Step) -> Any:
-    """Perform a detached request, a `Do`, a `Pause` or a `Together`, and return its result."""
+    """Execute any step other than a request that waits for a reply, and return the step's result."""
     if isinstance(step, Request):
         driver.submit(step)
         return b""
@@ -139,7 +143,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 class _Watch:
     """
-    A watchdog that wakes the tasks of one event loop shortly after their deadlines if their node is stalled.
+    A watchdog that times out the overdue requests of one event loop if the node thread is too stalled to do so.
 
     It uses a single timer for the whole loop, because a timer per request would cost more than the request itself.
     """

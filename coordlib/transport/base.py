@@ -35,7 +35,7 @@ __all__ = [
 
 
 class Lane:
-    """The lanes of a connection. Each has its own queue, so that bulk data never delays control messages."""
+    """The traffic classes of connections. Each has its own queue, so that bulk data never delays control messages."""
 
     CONTROL = "control"
     BULK = "bulk"
@@ -55,7 +55,7 @@ class FrameReceived(NamedTuple):
 
 
 class ConnectionUp(NamedTuple):
-    """An event reporting that a connection has completed its handshake and can carry frames. It recurs after a reconnect."""
+    """An event reporting that a connection is ready to carry frames. It is emitted again after each reconnect."""
 
     connection: int
 
@@ -144,8 +144,9 @@ class FrameTransport(Protocol):
 
     def bind(self, endpoint: str) -> str:
         """
-        Start accepting connections at `endpoint`. Return the endpoint with the actual port, which matters if port 0 was
-        given.
+        Start accepting connections at `endpoint`, and return the bound endpoint.
+
+        If port 0 was requested, the result contains the port that was actually assigned.
 
         Raises:
             StartError: The address is in use, is malformed, or belongs to another machine.
@@ -153,8 +154,9 @@ class FrameTransport(Protocol):
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
         """
-        Open a connection, and keep reconnecting until `disconnect` is called. Return a positive id that is never
-        reused.
+        Open a connection to `endpoint`, and return its id, which is positive and is never reused.
+
+        The transport reconnects automatically until `disconnect` is called.
         """
 
     def disconnect(self, connection: int) -> None:
@@ -162,14 +164,16 @@ class FrameTransport(Protocol):
 
     def send(self, connection: int, frame: bytes) -> bool:
         """
-        Queue a frame without blocking. Return False, and drop the frame, if the connection is down or its queue is
-        full.
+        Queue a frame without blocking.
+
+        Return False, and drop the frame, if the connection is down or its queue is full.
         """
 
     def reply(self, route: bytes, frame: bytes) -> bool:
         """
-        Queue a frame for the peer on `route` without blocking. Return False if the route has ended or its queue is
-        full.
+        Queue a frame for the peer on `route` without blocking.
+
+        Return False if the route has ended or its queue is full.
         """
 
     def drop_route(self, route: bytes) -> None:
@@ -193,8 +197,9 @@ class FrameTransport(Protocol):
 
     def wake(self) -> None:
         """
-        Make the current or next `poll` return immediately. This never blocks, and may be called frequently from any
-        thread.
+        Make the current or next `poll` return immediately.
+
+        This never blocks, and may be called frequently from any thread.
         """
 
     def close(self) -> None:

@@ -51,7 +51,7 @@ _COUNTERS: Final = (
 
 
 class _Queue:
-    """A bounded count of the frames that were sent in one direction of a link and are still in the receiver's inbox."""
+    """A counter that limits the number of unread frames in one direction of a connection."""
 
     __slots__ = ("count", "count_max")
 
@@ -98,8 +98,9 @@ class _Port:
 
 class _Link:
     """
-    An in-memory connection, which exists from `connect` until `disconnect`. `acceptor` is None while it is not
-    connected.
+    An in-memory connection, which exists from `connect` until `disconnect`.
+
+    `acceptor` is None while it is not connected.
     """
 
     def __init__(self, dialler: _Port, connection: int, endpoint: str, queue_max: int) -> None:
@@ -115,7 +116,7 @@ class _Link:
 
 
 class _Hub:
-    """The simulated network, which tracks all listeners and connects links to them. Callers must hold `lock`."""
+    """The simulated network, which tracks all listeners and establishes connections to them. Callers must hold `lock`."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -166,7 +167,7 @@ class _Hub:
             waiting.remove(link)
 
     def drop(self, link: _Link) -> None:
-        """Break a link from the acceptor's side. The connecting side is notified, and reconnects."""
+        """Close a connection from the listening side. The connecting side is notified, and reconnects."""
         self.unlink(link)
         link.dialler.counters["connection_lost"] += 1
         link.dialler.deliver(ConnectionDown(link.connection))
@@ -201,8 +202,9 @@ class MemoryTransport:
 
     def bind(self, endpoint: str) -> str:
         """
-        Accept connections at `memory://name`, and return the endpoint. `memory://*` and `memory://` pick an unused
-        name.
+        Accept connections at `memory://name`, and return the endpoint.
+
+        `memory://*` and `memory://` pick an unused name.
         """
         if not endpoint.startswith(_SCHEME):
             raise StartError(f"cannot listen at {endpoint}: write memory://some-name", endpoint=endpoint)

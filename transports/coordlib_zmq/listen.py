@@ -40,7 +40,11 @@ __all__ = [
 ]
 
 KEY_ATTEMPTS: Final = 8
-"""The number of handshakes to try without pausing. With two listeners, all reach the wrong listener in 1 of 256 cases."""
+"""
+The number of handshakes to attempt before backing off.
+
+With two listeners on a port, the chance that every attempt reaches the wrong one is 1 in 256.
+"""
 
 
 class Endpoint(NamedTuple):
@@ -127,8 +131,9 @@ def is_other_end(where: Endpoint, twin: socket.socket) -> bool:
 
 def addresses_of(where: Endpoint) -> list[Endpoint]:
     """
-    Return the addresses to bind for an endpoint. A host name expands to all its addresses, and `*` covers IPv4 and
-    IPv6.
+    Return the addresses to bind for an endpoint.
+
+    A host name expands to all its addresses, and `*` covers IPv4 and IPv6.
 
     Raises:
         socket.gaierror: The host name has no address, or the name server does not answer.

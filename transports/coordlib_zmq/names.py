@@ -34,8 +34,9 @@ def find_addresses(host: str) -> tuple[str, ...]:
 
 class Names:
     """
-    A background resolver that caches the last successful lookup of each host. Only the polling thread may call its
-    methods.
+    A background resolver that caches the last successful lookup of each host.
+
+    Only the polling thread may call its methods.
 
     Attributes:
         known: The addresses of each host that has been resolved.

@@ -73,7 +73,11 @@ class RawConnection:
         return self.undelivered
 
     def sample(self, now: float) -> None:
-        """Add the bytes that libzmq has read since the last sample to `undelivered`. This only works for TCP on Linux."""
+        """
+        Add the bytes that libzmq has read from the socket since the last call to the `undelivered` count.
+
+        This only works for TCP on Linux, and does nothing otherwise.
+        """
         elapsed = now - self.sampled_at
         self.sampled_at = now
         if not self._is_tcp:
@@ -94,7 +98,7 @@ class RawConnection:
         self.undelivered = max(0, self.undelivered + grown)
 
     def traffic(self) -> tuple[int, int] | None:
-        """Return the numbers of bytes (acknowledged by the peer, received from the peer), or None if they are unavailable."""
+        """Return (bytes acknowledged by the peer, bytes received from the peer), or None if the counts are unavailable."""
         twin = self._twin() if self._is_tcp else None
         if twin is None:
             return None

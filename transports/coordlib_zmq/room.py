@@ -48,7 +48,11 @@ class Room:
         self._strangers: dict[int, RawConnection] = {}  # by descriptor, oldest first
 
     def enter(self, newcomer: RawConnection, connections: int) -> RawConnection | None:
-        """Register a new connection, which brings the total to `connections`. Return a connection to close, or None."""
+        """
+        Register a newly accepted connection, and return a connection to close if there are now too many.
+
+        `connections` is the total number of connections, including the new one.
+        """
         strangers = self._strangers
         strangers.pop(newcomer.fd, None)
         strangers[newcomer.fd] = newcomer

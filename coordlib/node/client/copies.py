@@ -88,11 +88,11 @@ class Copies:
         self._waiting: list[tuple[bytes, Request]] = []  # the application's queries, each with its map
         self._shown: set[bytes] = set()
         self._missing: list[bytes] = []  # maps that have not started loading yet
-        self._reloading: set[bytes] = set()  # maps that have left their group; the other maps wait for them
+        # The maps that are being reloaded. The other maps are not updated until they have loaded.
+        self._reloading: set[bytes] = set()
         self._loaded: list[tuple[int, bytes]] = []  # (revision, name) of the maps that have no group yet
-        self._groups: dict[
-            int, list[bytes]
-        ] = {}  # revision -> the maps whose changes are known up to it, sorted
+        # For each revision, the sorted names of the maps whose changes have been received up to that revision.
+        self._groups: dict[int, list[bytes]] = {}
         # Loaded but unpublished maps, each with the revision of its last change.
         self._tables: dict[bytes, tuple[BytesTable, int]] = {}
         self._changes: list[Any] = []  # received but not published yet
@@ -104,7 +104,7 @@ class Copies:
     # -- queries of the application ------------------------------------------------------------------------
 
     def read(self, request: Request, now: int) -> None:
-        """Accept a COPY_QUERY request, and answer it once its map has reached revision `request.sequence`."""
+        """Queue a read of a copied map, to be answered once the copy has reached revision `request.sequence`."""
         self._now = now
         try:
             if len(self._waiting) >= self._pending_max:
@@ -173,7 +173,7 @@ class Copies:
         self._load_and_follow()
 
     def _load_and_follow(self) -> None:
-        """Start loading any missing maps, and start following the log for the loaded maps."""
+        """Start loading the maps that have not been copied yet, and start polling for changes to the others."""
         missing, self._missing = self._missing, []
         for name in missing:
             start(self, self._load_gen(name))
@@ -219,7 +219,11 @@ class Copies:
         self._load_and_follow()
 
     def _follow_gen(self) -> OpGen[None]:
-        """Repeatedly request the changes for the group of maps that is furthest behind."""
+        """
+        Keep the copied maps up to date by polling a member for their changes.
+
+        If the maps are at different revisions, each poll covers those with the oldest revision.
+        """
         partial: list[Any] = []  # the first changes of the group's next log entry
         while True:
             if self._loaded:
@@ -259,7 +263,7 @@ class Copies:
         self._groups[revision] = sorted(self._groups.get(revision, []) + names)
 
     def _drop(self, revision: int, lost: set[bytes]) -> None:
-        """Remove the `lost` maps from their groups and reload them, because their next changes are no longer available."""
+        """Schedule a full reload of the `lost` maps, whose changes after `revision` are no longer available."""
         if not lost.isdisjoint(self._tables):
             # Maps without history can only be merged if they are loaded at the same revision, so restart them together.
             lost = lost | {name for names in self._groups.values() for name in names if name in self._tables}
@@ -276,7 +280,12 @@ class Copies:
         )
 
     def _show(self) -> None:
-        """Publish the group of maps that is furthest behind, provided that it includes every map published so far."""
+        """
+        Make the newly loaded maps and the received changes visible to the application.
+
+        Only the maps with the oldest revision are published. Nothing happens unless they include every map that is
+        already visible, because readers must see all maps at the same revision.
+        """
         maps, revision = self.maps, min(self._groups)
         names = self._groups[revision]
         if self._tables and not self._shown.issubset(names):

@@ -51,7 +51,7 @@ LEADERLESS_CLOSE_MS: Final = 1000
 """How long a closing client waits for a leader. If there is none, the session expires when its TTL runs out."""
 
 DETOUR_MS: Final = 10_000
-"""How long requests take another route after a member fails to respond, before they go to the leader again."""
+"""How long a client sends its requests through another member after a timeout, before it tries the leader again."""
 
 STATUS_CALLS_MAX: Final = 1000
 """The maximum number of outstanding status queries. Older queries are forgotten."""
@@ -177,7 +177,11 @@ class ClientKernel:
         self.session.leader_changed(name, now)
 
     def _next_member(self) -> str:
-        """Return the next connected member in round-robin order, since it may be on the leader's side of a partition."""
+        """
+        Return the next connected member to send requests through, in round-robin order.
+
+        During a network partition, another member may be able to reach the leader when the current one cannot.
+        """
         self._up[self.session.leader] = self._up.pop(self.session.leader)
         return next(iter(self._up))
 
@@ -279,9 +283,10 @@ class ClientKernel:
 
     def _check_group(self, name: str, group: int, message: Any, now: int) -> bool:
         """
-        Check the group of a message from the member `name`, and return True if the message should be processed.
+        Return True if a message from the member `name` belongs to this client's Raft group.
 
-        This is how the client learns the number of shards. A member that belongs to another group is no longer used.
+        If it does not, the client stops using that member. A client that does not know the number of shards yet learns
+        it from the group number.
         """
         index, count = place_of(group)
         if self.shard_count or index:
@@ -439,7 +444,7 @@ class ClientKernel:
             self.timers.run(now)
 
     def was_late(self, late_ms: int, now: int) -> None:
-        """Do nothing, because only members report their delays."""
+        """Ignore a delay of the node thread. Only members need to track such delays."""
 
     def _begin_detour(self, now: int) -> None:
         if len(self._up) > 1 and self.session.leader in self._up:
@@ -466,7 +471,8 @@ class ClientKernel:
         if session.marks and session.marks[0][0] <= self.copies.maps.context.index:
             session.caught_up(self.copies.maps.context.index)
         if self.local.outgoing and self.local.member is not None:
-            # A member that lacks what the leader had one keep-alive ago is stalled: it must not say that nothing has changed.
+            # Require the index that the leader had applied one keep-alive ago. A member that is further behind has
+            # stalled, and must not report that nothing has changed.
             floor = session.leader_indexes[0] if session.leader_indexes else 0
             for number, index, body in self.local.outgoing:
                 out.send(self.local.member, LocalQuery(number, max(index, floor), body))

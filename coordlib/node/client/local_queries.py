@@ -72,7 +72,7 @@ class LocalClient:
         self._by_question: dict[tuple[int, bytes], _Asked] = {}
 
     def submit(self, request: Request, now: int) -> None:
-        """Accept a local query, which will complete no later than its deadline."""
+        """Queue a local query for sending to a member. The request completes no later than its deadline."""
         if isinstance(request, Interruption):
             request = request.query
             asked = self._by_question.get((request.sequence, request.body))
@@ -128,7 +128,7 @@ class LocalClient:
     # -- choosing the member
 
     def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
-        """Record the reachable members, the leader and the preferred member, and switch to another member if appropriate."""
+        """Reconsider which member receives the local queries, given the reachable `members` and the current `leader`."""
         has_more = len(members) > len(self._members)
         chose_blindly = not self._leader and not preferred  # the leader was not known yet
         is_preferred_new = preferred in members and (

@@ -20,11 +20,11 @@ __all__ = ["Supervisor"]
 
 LOOK_SECONDS_MIN: Final = 0.002
 LOOK_SECONDS_MAX: Final = 0.25
-"""The longest pause between two checks. Within the bounds, the pause is a twentieth of the time the member has been down."""
+"""The longest interval between two checks of the member. Checks become less frequent the longer it is down."""
 
 SETTLE_MS: Final = 10_000
 """
-How long a start waits for this host's member once other members are serving the client.
+How long start-up waits for this host's member after the client has opened a session with the cluster.
 
 The member may still fail or be refused during this time.
 """
@@ -162,7 +162,11 @@ class Supervisor:
         log.critical("%s: the member of this host %s", self._client.label, text, extra={"event": event})
 
     def _look(self, now: int) -> bool:
-        """Start the member if a start is due. Return False if the running member is definitely the wrong one."""
+        """
+        Check on this host's member, and start it if necessary.
+
+        Return False if the member cannot be relied on, for example because it has failed or runs with other settings.
+        """
         raise NotImplementedError
 
     def _leave(self) -> None:

@@ -73,7 +73,7 @@ class Acceptor:
     # -- handshakes ----------------------------------------------------------------------------------------
 
     def handshake(self, route: bytes, frame: bytes, now: int) -> None:
-        """Handle a frame that does not belong to an established connection."""
+        """Process a frame from a peer without an established connection as the next step of its handshake."""
         if self._quarantine.is_quarantined(route.hex(), now):
             self._faults.counters["quarantined"] += 1
             return
@@ -113,14 +113,22 @@ class Acceptor:
         connections[route] = PeerConnection(route, channel, self._admit, route)
 
     def drop(self, route: bytes, unsent: Batch = ()) -> None:
-        """Forget a route. If it leads to a client, notify the kernel and pass it the messages that could not be sent."""
+        """
+        Discard the state of the incoming connection at `route`.
+
+        If the peer is a client, notify the kernel and pass it the `unsent` messages.
+        """
         self.connections.pop(route, None)
         self._responder.drop(route)
         if unsent or self._kernel.can_reach(route):
             self._kernel.client_gone(route, unsent)
 
     def route_ended(self, route: bytes) -> None:
-        """Detach a client whose connection was lost. A member keeps its keys, because its last frames may still arrive."""
+        """
+        Handle the loss of an incoming connection by discarding its state if the peer is a client.
+
+        The encryption keys of a member's connection are kept, because its last frames may still arrive.
+        """
         if self._kernel.can_reach(route):
             self.drop(route)
 
@@ -159,7 +167,11 @@ class Acceptor:
             connection.handler(route, messages, now)
 
     def _screen(self, claims: Claims, route: bytes, messages: Batch, now: int) -> None:
-        """Pass the messages that a client key allows to the kernel, and refuse the others."""
+        """
+        Check a client's messages against its key's permissions, and pass only the permitted ones to the kernel.
+
+        The client receives an error for each of the others.
+        """
         allowed, denials = screen(claims, messages)
         for error, answer in denials:
             self._faults.report(claims.name, error.code, f"refused a client: {error.message}", now)
@@ -206,7 +218,7 @@ class Acceptor:
         kernel.peer_messages(name, messages, now)
 
     def recheck_members(self) -> None:
-        """Make every member's connection go through admission again when its next frame arrives."""
+        """Check again whether each connected member still belongs to the cluster, when its next frame arrives."""
         for connection in self.connections.values():
             if connection.channel.peer.is_member:
                 self._reset(connection)

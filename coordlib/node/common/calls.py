@@ -104,7 +104,7 @@ def check_answer(status: int, body: bytes) -> None:
 
 
 class _Numbered:
-    """Base class of `Calls` and `CallRouter` that numbers calls and tracks their deadlines. Used only by the node thread."""
+    """Base class of `Calls` and `CallRouter` that assigns call ids and tracks deadlines. Not thread-safe."""
 
     def __init__(
         self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
@@ -138,7 +138,7 @@ class _Numbered:
         return RoutedReply(call_id, CallStatus.ERROR, commands.encode_error(error))
 
     def _number(self, deadline_ms: int) -> int:
-        """Allocate a call number, which `_take_overdue` will return once `deadline_ms` has passed."""
+        """Allocate a new call id, and schedule the call to time out at `deadline_ms`."""
         if not self._last_id:
             # Start at a random value, so that a late answer to an earlier run of this process cannot match a call of
             # this run.
@@ -220,7 +220,11 @@ class CallRouter(_Numbered):
     def _pass_on(
         self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
     ) -> None:
-        """Forward a call on the first of `routes`. The remaining routes are tried only if it was definitely not delivered."""
+        """
+        Forward a call on the first of `routes`, or report the callee as unreachable if there are none.
+
+        The remaining routes are tried later only if the call was definitely not delivered.
+        """
         if not routes:
             self._out.send_to(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
             return
@@ -253,7 +257,7 @@ class CallRouter(_Numbered):
                 self._out.send_to(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
 
     def source_gone(self, source: Source) -> None:
-        """Forget everything received from `source`, because it has disconnected for good or its process was replaced."""
+        """Discard the routes and calls of a peer that has disconnected permanently or has restarted."""
         self.link_down(source)
         self._learn_route(source, 0)
         self._newest_from.pop(source, None)
@@ -342,7 +346,11 @@ class Calls(_Numbered):
             self._plan_serving(now)
 
     def session_changed(self, session: int, now: int) -> None:
-        """Record the application's new session id, or 0 for none, and announce it to the members if calls are accepted."""
+        """
+        Record the application's new session id, which is 0 if it has no session.
+
+        If the application accepts calls, the id is sent to the members so that they can route calls to it.
+        """
         if session != self.session:
             self.session = session
             if self.is_serving:
@@ -415,7 +423,7 @@ class Calls(_Numbered):
     # -- connections ---------------------------------------------------------------------------------------
 
     def link_up(self, name: str) -> None:
-        """Announce to a newly connected member that this session accepts calls, if it does."""
+        """Notify a newly connected member if this client's application accepts calls."""
         if self.is_serving and self.session:
             self._out.send(name, Serving(self.session))
 

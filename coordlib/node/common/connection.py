@@ -15,7 +15,7 @@ from coordlib.wire.quarantine import LogLimiter
 __all__ = ["Batch", "FaultLog", "MemberListener", "PeerConnection", "PeerListener"]
 
 Batch: TypeAlias = Sequence[tuple[int, Any]]
-"""The messages of one frame, each with the number of its group."""
+"""The messages of one frame, as (Raft group number, message) pairs."""
 
 Address = TypeVar("Address", int, bytes)
 
@@ -76,7 +76,7 @@ class MemberListener(PeerListener, Protocol):
 
 class FaultLog:
     """
-    Counts dropped input and output by code, and reports faults in the log without flooding it.
+    Counts connection faults, such as dropped messages, by error code, and logs them with rate limiting.
 
     Attributes:
         events: New lines for the log. The driver removes them.

@@ -41,7 +41,7 @@ __all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
 log = logging.getLogger("coordlib")
 
 POLLED_MAX: Final = 500
-"""If a poll returns this many events, more input may be waiting, and the kernel receives it before any timer fires."""
+"""The number of events in one poll at which timers are postponed, because more input is probably waiting."""
 
 STALL_MS: Final = 100  # Waking up later than this counts as a stall (see `_wait_and_turn`).
 DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
@@ -58,7 +58,7 @@ RECENT_LOG_MAX: Final = 20  # the number of log lines included in the status
 
 def _handle(record: logging.LogRecord) -> None:
     """
-    Pass a log record to the application's handlers, without letting them kill a coordlib thread or block a node.
+    Pass a log record to the application's handlers, protecting coordlib's threads from slow or failing handlers.
 
     This function replaces `Logger.handle` on the "coordlib" logger.
     """
@@ -397,7 +397,7 @@ class BaseDriver(Generic[K]):
         return transport
 
     def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
-        """Create the node's `Links`. Only a member passes a `disk_id`."""
+        """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
         assert self._transport is not None
         identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
         return Links(
@@ -418,7 +418,7 @@ class BaseDriver(Generic[K]):
         return [self._transport]
 
     def _carry_out(self, kernel: K, now: int) -> None:
-        """Carry out the kernel's effects until none are left."""
+        """Perform the I/O that the kernel has requested, until it requests no more."""
         raise NotImplementedError
 
     def _take_input(self, kernel: K, now: int) -> None:
@@ -426,7 +426,7 @@ class BaseDriver(Generic[K]):
         raise NotImplementedError
 
     def _why_no_quorum(self) -> list[str]:
-        """Return human-readable lines that describe what this node is waiting for and why."""
+        """Return human-readable lines that explain why this node has no contact with a leader."""
         raise NotImplementedError
 
     def _loop(self) -> None:
@@ -453,8 +453,9 @@ class BaseDriver(Generic[K]):
 
     def _wait_and_turn(self, transport: FrameTransport, kernel: K, links: Links, before: int) -> int:
         """
-        Sleep until there is input or a timer is due, then run one turn. `before` is the time returned by the previous
-        call.
+        Sleep until there is input or a timer is due, and then run one iteration of the node's event loop.
+
+        Return the current time, which the caller passes as `before` in the next call.
         """
         timeout_ms = kernel.deadline - before
         if timeout_ms < 0:
@@ -471,7 +472,7 @@ class BaseDriver(Generic[K]):
 
     def _turn(self, kernel: K, links: Links, events: Sequence[TransportEvent], now: int, late_ms: int) -> int:
         """
-        Run one turn of the loop, which processes input, then timers, then effects.
+        Run one iteration of the node's event loop: process input, fire timers, and perform the resulting I/O.
 
         Return the time at which the timers ran. The simulator also calls this method.
         """
@@ -479,10 +480,8 @@ class BaseDriver(Generic[K]):
             links.receive(events, now)
         self._take_input(kernel, now)
         if len(events) < POLLED_MAX:
-            now = (
-                self.clock()
-                # Read the clock again, because a lease may only answer reads that arrived before the clock was read.
-            )
+            # Read the clock again, because a lease may only answer reads that arrived before the clock was read.
+            now = self.clock()
             if late_ms > 0:
                 kernel.was_late(late_ms, now)
             kernel.tick(now)

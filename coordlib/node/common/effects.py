@@ -61,7 +61,11 @@ class AbortSnapshot(NamedTuple):
 
 
 class SendChunk(NamedTuple):
-    """An instruction to send a peer, on the bulk lane, a chunk of the snapshot that was newest when the transfer began."""
+    """
+    An instruction to send a chunk of a snapshot to `peer` over the connection for bulk data.
+
+    All chunks of a transfer come from the snapshot that was newest when the transfer began.
+    """
 
     peer: str
     term: int
@@ -71,8 +75,9 @@ class SendChunk(NamedTuple):
 
 class SendEvents(NamedTuple):
     """
-    An instruction to send the events from `position` onwards, on the bulk lane, to a peer that needs them for a
-    snapshot.
+    An instruction to send stream events, starting at `position`, to `peer` over the connection for bulk data.
+
+    The peer needs these events before it can install the snapshot that it has received.
     """
 
     peer: str
@@ -124,7 +129,7 @@ class LogEvent(NamedTuple):
 
 class InboundCall(NamedTuple):
     """
-    An incoming call for this process's application, which must be answered once, using its `number`.
+    An incoming call from another application. It must be answered once, and `number` identifies it in the answer.
 
     `deadline_ms` is a time on this node's clock. After that time the caller is no longer waiting, and an answer is
     dropped.
@@ -143,7 +148,7 @@ class SaveStates(NamedTuple):
     """
     An instruction to store changes to eventual maps atomically in the background, and then call `gossip.saved()`.
 
-    Invariant: the progress of other members recorded in `notes` is never newer than the stored states.
+    `notes` records how far this member has read the other members' changes. It must never be ahead of the stored states.
     """
 
     states: list[tuple[bytes, bytes, int, bytes]]  # map, key, number, state

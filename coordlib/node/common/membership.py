@@ -77,7 +77,7 @@ class Membership:
 
     @property
     def digest(self) -> bytes:
-        """A hash of the founders' names, which is the same on all members of a cluster or with the same configured names."""
+        """A hash of the founding members' names, which lets nodes check that they have the same initial member list."""
         return hashlib.sha256(cbor.encode([name for name, _ in self.founders])).digest()[:16]
 
     @property
@@ -105,7 +105,7 @@ class Membership:
             self._set_records(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)
 
     def learn(self, version: int, records: Iterable[MemberRecord]) -> None:
-        """Adopt a committed member list, unless a newer version is already known."""
+        """Replace the member list with the committed `records` if `version` is newer than the current version."""
         if version > self.version:
             self.version = version
             self._set_records(records)
@@ -113,7 +113,7 @@ class Membership:
             self.learn_disks((record.name, record.disk_id) for record in records)
 
     def replace(self, records: Iterable[MemberRecord]) -> None:
-        """Adopt the member list from etcd, which from now on takes precedence over any replicated list."""
+        """Replace the member list with the one from etcd. Member lists from the log are ignored from now on."""
         self.version = 1 << 62
         self._set_records(records)
 

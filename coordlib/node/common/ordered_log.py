@@ -79,7 +79,7 @@ class OrderedLog(Protocol):
 
     def propose(self, data: bytes) -> Entry:
         """
-        Append an entry if this member is the leader. Entries proposed in the same turn are replicated together.
+        Append an entry to the leader's log. Entries proposed in one event loop iteration are replicated together.
 
         The entry may still be lost, in which case `committed` delivers an entry from another term at its index.
 
@@ -107,11 +107,16 @@ class OrderedLog(Protocol):
         """
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
-        """Save the state as of `index`, one chunk per turn, and then drop the entries that the snapshot covers."""
+        """
+        Start saving a snapshot of `state`, which reflects the log up to `index`.
+
+        The snapshot is written in chunks so that the member stays responsive. Afterwards, the log entries that it
+        covers can be discarded.
+        """
 
 
 class MemberLog(OrderedLog, Protocol):
-    """An `OrderedLog` with the methods through which a member's kernel supplies time and messages from other members."""
+    """An `OrderedLog` with additional methods that a member's kernel calls to deliver clock ticks and peer messages."""
 
     @property
     def deadline(self) -> int:
@@ -123,7 +128,7 @@ class MemberLog(OrderedLog, Protocol):
         """Resend any messages that may have been lost. The kernel calls this once a second."""
 
     def advance(self, now: int) -> bool:
-        """Turn the input received so far into effects. Return True if there was anything to do."""
+        """Process the input received so far, and queue the resulting I/O. Return True if there was anything to do."""
 
     def peer_up(self, name: str, *, is_same_run: bool) -> None: ...
 
@@ -156,6 +161,10 @@ class Consensus(Protocol):
         """The names of the voters, or an empty sequence if the members do not elect their leader themselves."""
 
     def successors(self, index: int) -> dict[str, int]:
-        """Return the last log index of each member that has the log up to `index` and could take over as leader."""
+        """
+        Return the members that could take over as leader, each mapped to its last log index.
+
+        Only members whose logs have reached `index` are included.
+        """
 
     def transfer_leadership(self, name: str, /) -> object: ...

@@ -1,5 +1,5 @@
 """
-The rules for what the holder of a client key may send to a member. Sans-I/O.
+The rules for what the holder of a client key may send to a member. This module performs no I/O.
 
 The tables below declare the lowest role that may send each message and each kind of request. Commands and queries
 declare their role where they are defined. Anything that has no declaration is refused.
@@ -93,8 +93,8 @@ class _Declarations:
         """
         Decode `body` and return the role that its command or query requires.
 
-        This is the slow path, for a command number that follows a guard or has an unusual encoding. It finds the number
-        in the same way as the state machine.
+        This is the slow path, which is used when the command number cannot be recognised from the first few bytes. It
+        finds the number in the same way as the state machine.
         """
         try:
             items = cbor.decode_untrusted(body)

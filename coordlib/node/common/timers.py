@@ -2,8 +2,8 @@
 The timers of a node. This module performs no I/O.
 
 Each component of a kernel owns a `Timer`, and sets it whenever it has future work to do. The kernel adds the timers to
-its `TimerScheduler`. Each turn of the node thread then compares the time with a single deadline, and skips the
-components that have neither input nor a timer that is due.
+its `TimerScheduler`. Each iteration of the node's event loop then compares the time with a single deadline, and skips
+the components that have neither input nor a timer that is due.
 """
 
 from __future__ import annotations

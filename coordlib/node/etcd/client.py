@@ -263,9 +263,8 @@ class _Server:
             is_new = True
             async for changes in stream:
                 if changes.is_cancelled:
-                    if (
-                        is_new and changes.reason
-                    ):  # etcd 3.4 also reports an expired token as "permission denied"
+                    # etcd 3.4 also reports an expired token as "permission denied".
+                    if is_new and changes.reason:
                         raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
                     await stream.cancel()
                     return Failed(
@@ -278,8 +277,9 @@ class _Server:
 
     def explain(self, error: Exception) -> Failed:
         """
-        Convert an exception into a `Failed` reply with a helpful message. Drop the connection unless the error is a
-        gRPC status.
+        Convert an exception into a `Failed` reply with a helpful message.
+
+        The connection is also closed, unless the exception is an error response from the server.
         """
         is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
         if isinstance(error, GRPCError):
@@ -383,8 +383,9 @@ class EtcdClient:
 
     def close(self) -> None:
         """
-        Close all connections and stop the client's thread. Pending requests receive no reply. Safe to call more than
-        once.
+        Close all connections and stop the client's thread.
+
+        Pending requests receive no reply. Safe to call more than once.
         """
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self._closing.set)
@@ -456,9 +457,8 @@ class EtcdClient:
                 await server.prepare()
                 is_sent = True
                 return await server.logged_in(partial(server.ask, request, tell, self._timeout_seconds))
-            except (
-                Exception
-            ) as error:  # from sockets, TLS, HTTP/2, gRPC or protobuf; every request must get a reply
+            except Exception as error:
+                # Errors can come from sockets, TLS, HTTP/2, gRPC or protobuf, and every request must get a reply.
                 failures.append(self._failed(server, error))
                 if is_sent:
                     return failures[-1]
@@ -501,8 +501,9 @@ class EtcdClient:
 
 def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
     """
-    Create a TLS context from the configured files. Each connection gets a new one, so renewed certificates need no
-    restart.
+    Create a TLS context from the configured certificate files.
+
+    The files are read again for each connection, so renewed certificates take effect without a restart.
     """
     names = f"ca_file {address.ca_file}"
     try:

@@ -1,5 +1,5 @@
 """
-Stores the eventual maps in etcd, so that they survive the loss of all members. Sans-I/O.
+Stores the eventual maps in etcd, so that they survive the loss of all members. This module performs no I/O.
 
 Members still exchange their changes by gossip. The leader appends the changes in its replica to an `Archive`. Every new
 member, and every new leader, first merges that archive into its own replica.
@@ -101,8 +101,9 @@ class StoredMaps:
 
     def save_gen(self, guard: Compare) -> EtcdGen[bool]:
         """
-        Write the replica's unsaved changes to the archive. Return False if `guard` failed or the archive was changed
-        concurrently.
+        Write the replica's unsaved changes to the archive in etcd.
+
+        Return False if the condition `guard` no longer holds, or if another member has changed the archive.
         """
         archive, replica, gossip = self.archive, self.replica, self._gossip
         if not (yield from self.load_gen()) or self._label != archive.label:
@@ -126,10 +127,10 @@ class StoredMaps:
 
     def _blocks(self, since: int, checkpoints: Iterable[tuple[int, int]]) -> Iterator[bytes]:
         """
-        Yield the archive blocks for the replica's changes after number `since`, interleaved with `checkpoints`.
+        Encode the replica's changes after change number `since`, and its `checkpoints`, as blocks for the archive.
 
-        Disk: a block is either a list of [map, key, state], or the time of a checkpoint that covers all the blocks
-        before it.
+        A block is either a list of [map, key, state] rows, or the time of a checkpoint that covers all earlier blocks.
+        This format is stored in etcd, so it must not change.
         """
         for time_ms, end in (*checkpoints, (None, INT_MAX)):
             is_complete = False

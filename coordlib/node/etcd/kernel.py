@@ -1,4 +1,4 @@
-"""The kernel of a diskless member, whose log is stored in etcd. Sans-I/O."""
+"""The kernel of a diskless member, whose log is stored in etcd. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -147,8 +147,8 @@ class EtcdKernel(MemberKernel):
         """
         Return True once this closing member can stop, or its deadline for closing has passed.
 
-        Invariant: a member first hands its eventual maps to etcd or to the leader. Another follower is not enough,
-        because it may be closing too.
+        Before it stops, the member waits until etcd or the leader has its changes to eventual maps. A copy on another
+        follower is not enough, because that follower may be closing too.
         """
         self._are_maps_kept |= self._is_closing and self.gossip.is_kept_by(self.log.leader)
         if now >= self._close_deadline:

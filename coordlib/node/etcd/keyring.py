@@ -1,11 +1,11 @@
 """
-The keys that encrypt and authenticate everything a cluster stores in etcd. Sans-I/O.
+The keys that encrypt and authenticate everything a cluster stores in etcd. This module performs no I/O.
 
 Values are sealed with random *data keys*. etcd holds one copy of the data keys for each of the members' secrets, sealed
 with that secret. Rotating the secret therefore rewrites just one value, and members with the old and the new secret can
 read the same log.
 
-Disk: see docs/internals/formats-disk.md.
+The storage format is described in docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ _NONCE: Final = bytes(12)  # a fixed nonce is safe because each value has its ow
 
 class DamagedValue(StorageCorrupt):
     """
-    One of the cluster's keys in etcd was modified by another program. A running member waits for the value to be
-    restored.
+    Raised when another program has modified or deleted one of the cluster's keys in etcd.
+
+    A member that is already running waits for the value to be restored.
     """
 
 
@@ -99,10 +100,11 @@ class Keyring:
 
     def revised(self, secrets_of_members: Collection[Collection[bytes]]) -> bytes:
         """
-        Return the encoded keyring that etcd should hold, given the ids of the secrets that the members currently use.
+        Return the encoded keyring, updated to reflect the secrets that the members currently use.
 
-        Each of this member's secrets can open the result. Once all members have given up a secret, its copy is removed
-        and a new data key is added, so that the retired secret cannot decrypt later values.
+        `secrets_of_members` holds the secret ids of each member. Any of this member's secrets can decrypt the result.
+        Once no member uses an old secret, the data keys encrypted with it are removed and a new data key is added, so
+        that the old secret cannot decrypt later values.
         """
         own = set(self.secret_ids)
         has_retired = not own.union(*secrets_of_members).issuperset(self._copies)
@@ -134,7 +136,7 @@ class Keyring:
             raise damaged(key) from None
 
     def is_authentic(self, key: bytes, value: bytes) -> bool:
-        """Return True if `value` was sealed by a member of this cluster for the etcd key `key`."""
+        """Return True if a member of this cluster encrypted `value` for storage under the etcd key `key`."""
         try:
             self.open(key, value)
         except DamagedValue:

@@ -1,5 +1,5 @@
 """
-The keys that a cluster stores under its prefix in etcd. Sans-I/O.
+The keys that a cluster stores under its prefix in etcd. This module performs no I/O.
 
 =====================  =========================================================================================
 closed                 a message for the operator. No member runs while this key exists
@@ -15,7 +15,8 @@ votes/<id>/<name>      only for `move`: where the log on the disk of a former me
 
 Other keys are ignored.
 
-Disk: see docs/internals/formats-disk.md. Members read and watch ranges of keys, so the order of the names matters.
+The storage format is described in docs/internals/formats-disk.md. Members read and watch ranges of keys, so the order
+of the names matters.
 """
 
 from __future__ import annotations
@@ -64,8 +65,9 @@ class MemberEntry(NamedTuple):
 
 def members_in(found: Mapping[bytes, bytes], keyring: Keyring) -> dict[str, MemberEntry]:
     """
-    Return the member entries among the keys in `found`, by member name. Keys that were not written by a member are
-    skipped.
+    Decode the member registrations among the etcd keys and values in `found`, and return them by member name.
+
+    Values that were not written by a member are skipped.
     """
     return {
         key.removeprefix(MEMBERS).decode(): MemberEntry(*cbor.decode(keyring.open(key, value))[:4])
@@ -140,7 +142,11 @@ class Archive:
         self._size_bytes = piece_size_bytes
 
     def take(self, label: bytes) -> int:
-        """Adopt a `label` that was read from etcd, unless a newer one is already known. Return the version of `label`."""
+        """
+        Update the archive's metadata from `label`, its encoded form in etcd, and return the version of that label.
+
+        The metadata is left unchanged if a newer version is already known.
+        """
         if label == self.label:
             return self.version
         if not label:
@@ -153,8 +159,9 @@ class Archive:
 
     def read_gen(self, take: Callable[[bytes], None]) -> EtcdGen[bool]:
         """
-        Read the archive, and call `take` with each block. Return False if the archive was replaced before it was fully
-        read.
+        Read the archive, and call `take` with each block.
+
+        Return False if the archive was replaced before it was fully read.
         """
         label, folder, count = self.label, self._folder, self.count
         block = b""
@@ -186,7 +193,7 @@ class Archive:
         """
         Replace the archive's content with `blocks`, or append them if `is_added` is true.
 
-        Return False if `guard` no longer holds, or if another writer has changed the label.
+        Return False if the condition `guard` no longer holds, or if another writer has changed the archive.
 
         Args:
             also: Extra operations to perform in the same transaction that updates the label.
@@ -213,7 +220,11 @@ class Archive:
         return bool(reply.is_done)
 
     def _sweep(self, kept: list[bytes]) -> Iterator[DeleteOp]:
-        """Return the operations that delete all of the archive's folders except those in `kept`, which must be sorted."""
+        """
+        Return the etcd operations that delete old copies of the archive.
+
+        `kept` is the sorted list of the key prefixes of the copies to keep.
+        """
         return map(
             DeleteOp, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"]
         )

@@ -1,5 +1,5 @@
 """
-An `OrderedLog` that is stored in etcd. Sans-I/O: it emits `requests` and consumes their replies.
+An `OrderedLog` that is stored in etcd. It performs no I/O itself, but emits `requests` and consumes their replies.
 
 A member *polls* etcd with a single linearizable read that returns the members, the leader and the next records. It
 polls at regular intervals, when its watch reports a change, and after any write that was refused or went unanswered. It
@@ -84,15 +84,17 @@ LEASE_SECONDS_MIN: Final = 2
 POLL_MS: Final = 500
 BUSY_POLL_MS: Final = 250
 """
-A follower's polling interval while the log grows. Watching records costs more, so it is done only if a client is
-waiting.
+The interval at which a follower polls etcd while the log is growing.
+
+A watch on the log costs more than polling, so it is only used while a client is waiting for changes.
 """
 
 RECORDS_READ_MIN: Final = 8
 RECORDS_READ_MAX: Final = 128
 """
-The most records to read in one poll. The limit doubles with each reply, and is reset after a failure in case it was too
-high.
+The maximum number of log records to read in one poll.
+
+The actual limit doubles with each reply until it reaches this value, and is reset after a failure.
 """
 
 RECORDS_DROPPED_MAX: Final = 1000
@@ -105,8 +107,9 @@ WARN_EVERY_MS: Final = 60_000
 
 _EMPTY: Final = b"(empty)"
 """
-A placeholder for an empty value, which only another program would write. In this module, b"" means that a key is
-absent.
+A placeholder for an empty value in etcd, which only another program would write.
+
+It is needed because this module uses b"" to mean that a key is absent.
 """
 
 
@@ -287,15 +290,19 @@ class EtcdLog:
 
     @property
     def _cut_off_ms(self) -> int:
-        """The time at which this member forgets the leader unless etcd has answered, so that clients try other members."""
+        """
+        The time at which this member considers itself cut off from etcd, unless a poll succeeds first.
+
+        It then stops reporting a leader, so that its clients try other members.
+        """
         return self._polled_ms + POLL_MS + self._lease_ms if self.leader else NEVER
 
     def remind(self) -> None:
         """
-        Repeat unanswered announcements, and hand over the leadership if most members are unreachable. Call this once a
-        second.
+        Resend unanswered announcements to peers, and step down as leader if most members are unreachable.
 
-        The leader has to step down voluntarily in that case, because etcd would keep it in place.
+        Call this once a second. An isolated leader has to step down voluntarily, because it keeps its lease for as long
+        as it can reach etcd.
         """
         peers = self._peers
         peers.remind()
@@ -348,10 +355,8 @@ class EtcdLog:
                 if job.number == number:
                     job.replied(reply, self._now)
         elif not isinstance(reply, WatchReply):
-            self._watch = (
-                0,
-                self._watch[1],
-            )  # the next poll reads what was missed, and starts a new watch
+            # The next poll reads what was missed, and starts a new watch.
+            self._watch = (0, self._watch[1])
         elif len(self._watched) < RECORDS_READ_MAX:
             self._watched += [item for item in reply.items if item.value or item.key < RECORDS]
         else:
@@ -394,8 +399,10 @@ class EtcdLog:
 
     def _take_watched(self) -> None:
         """
-        Apply the new records that the watch delivered. Any other change only triggers a poll, since no decision relies
-        on the watch.
+        Process the changes that the etcd watch has delivered.
+
+        New log records are decoded directly. Any other change only triggers a poll, so that decisions are always based
+        on a linearizable read.
         """
         items, self._watched = self._watched, []
         for key, value in items:
@@ -462,8 +469,9 @@ class EtcdLog:
 
     def _check_cluster_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
-        Return True if the keys in `found` show that this member's cluster exists in etcd. Create it if it has never
-        existed.
+        Return True if this member's cluster exists in etcd, according to the poll result `found`.
+
+        If the cluster has never existed, try to create it and return False.
         """
         keyring, known = self._keyring, self._keyring.cluster_uuid
         if CLOSED in found:
@@ -494,8 +502,9 @@ class EtcdLog:
 
     def _clear_gen(self, found: dict[bytes, bytes]) -> EtcdGen[None]:
         """
-        Delete any value that another program has put in the leader key or this member's key, as if its lease had
-        expired.
+        Delete the leader key and this member's registration key from etcd if another program has overwritten them.
+
+        The effect is the same as if the key's lease had expired.
         """
         for key in (LEADER, MEMBERS + self.node_id.encode()):
             if key in found and not self._keyring.is_authentic(key, found[key]):
@@ -520,7 +529,7 @@ class EtcdLog:
 
     def _read_gen(self, found: dict[bytes, bytes], versions: tuple[int, int]) -> EtcdGen[bool]:
         """
-        Process the records and archive labels that a poll returned, and return True if this member is now up to date.
+        Process the log records and snapshot metadata from a poll of etcd. Return True if this member is up to date.
 
         Args:
             versions: The versions of the snapshot archive and the eventual maps' archive before the poll.
@@ -554,8 +563,9 @@ class EtcdLog:
 
     def _register_gen(self, found: dict[bytes, bytes]) -> EtcdGen[bool]:
         """
-        Register this member and its secrets in etcd, one write per call. Return True if the registration was already
-        complete.
+        Take the next step in registering this member in etcd and updating the keyring for its secrets.
+
+        Each call makes at most one write. Return True if the registration was already complete.
         """
         keyring, peers, key = self._keyring, self._peers, MEMBERS + self.node_id.encode()
         if peers.namesake is not None:
@@ -624,8 +634,10 @@ class EtcdLog:
 
     def _resign_gen(self) -> EtcdGen[None]:
         """
-        Step down, and assign the leader key to the successor under the successor's lease, so that no other member
-        campaigns.
+        Step down as leader, and write the chosen successor's name to the leader key in etcd.
+
+        This keeps other members from campaigning. The key is attached to the successor's lease, so it is deleted if the
+        successor fails.
         """
         name, member = self._successor, self._peers.members.get(self._successor)
         self._become_follower()

@@ -1,6 +1,5 @@
 """
-The Protocol Buffers messages for the part of etcd's API that a member uses, and their conversion to and from
-`requests`.
+The Protocol Buffers messages of etcd's API, and their conversion to and from the types in `requests`.
 
 The classes are created at run time in a private descriptor pool. Generated code would dictate the application's version
 of protobuf, and would conflict with the generated code of other etcd clients.

@@ -1,5 +1,7 @@
 """
-Tracks the members of a cluster in etcd, which are the processes that have a key under `members/`. Sans-I/O.
+Tracks the members of a cluster in etcd, which are the processes that have a key under `members/`.
+
+This module performs no I/O.
 
 Members discover each other at different times, and drop messages from members that they have not discovered yet. A peer
 is therefore trusted only after its announcement arrives, which shows that the discovery is mutual. The run id is used
@@ -24,7 +26,7 @@ __all__ = ["EtcdPeers"]
 
 class EtcdPeers:
     """
-    The other members that are registered in etcd, and the exchange of announcements with them.
+    Tracks the other members that are registered in etcd, and introduces this member to each of them.
 
     Args:
         on_met: Called with the name of a member that now accepts our messages, but may have dropped earlier ones.

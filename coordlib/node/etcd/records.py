@@ -1,7 +1,7 @@
 """
-Converts log entries to and from the records that are stored in etcd. Sans-I/O.
+Converts log entries to and from the records that are stored in etcd. This module performs no I/O.
 
-Disk: a record is [previous position, term, piece, is_last]. Concatenated, the pieces of a batch form [index of the
+A record is stored as [previous position, term, piece, is_last]. Concatenated, the pieces of a batch form [index of the
 first entry, data of each entry]. An entry without data starts a term.
 """
 
@@ -37,8 +37,9 @@ class Records:
 
     def restart(self, index: int, term: int, position: Position) -> None:
         """
-        Continue reading at `position` after loading a snapshot. Entries that the snapshot already covers will be
-        skipped.
+        Continue reading at `position` after loading a snapshot.
+
+        Entries that the snapshot already covers will be skipped.
         """
         self.index, self.term, self.position = index, term, position
         self.committed.clear()
@@ -47,7 +48,9 @@ class Records:
 
     def end_before(self, index: int) -> tuple[int, Position]:
         """
-        Return the term and position of the last batch that ends at or before `index`, for use in a snapshot.
+        Return the term and record position from which to resume reading the log after a snapshot at `index`.
+
+        This is the end of the last batch of entries that the snapshot covers completely.
 
         Earlier batches are forgotten, so later calls must not pass a lower index.
         """
@@ -65,8 +68,9 @@ class Records:
 
     def take(self, value: bytes) -> bool:
         """
-        Decode `value` as the next record of the log. Return False if it belongs to a different history than the earlier
-        records.
+        Decode `value` as the next log record, and add any entries that it completes to `committed`.
+
+        Return False if the record does not follow the previous one, which means that the log has diverged.
         """
         before, term, piece, is_last = cbor.read(self._keyring.open(self.next_key, value))
         if before != self.position.encode():
@@ -111,8 +115,9 @@ class Backlog:
 
     def due_ms(self, now: int) -> int:
         """
-        Return when the next record should be written. After a large batch, this allows a short delay for more entries
-        to arrive.
+        Return the time at which the next log record should be written to etcd.
+
+        After a large batch, the write is delayed briefly so that more entries can accumulate.
         """
         if self._pieces or len(self._entries) >= self._batch_count // 4:
             return 0

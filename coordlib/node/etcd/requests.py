@@ -1,6 +1,7 @@
 """
-The part of etcd's API that a member uses, expressed as data. The requests are executed by the real client or by the
-simulator.
+The part of etcd's API that a member uses, expressed as data.
+
+The requests are executed by the real client or by the simulator.
 
 Keys are relative: the client adds the cluster's prefix to each key that it sends, and strips it from each key that it
 receives.

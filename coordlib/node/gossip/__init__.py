@@ -1,5 +1,5 @@
 """
-The gossip protocol, by which the replicas of eventual maps exchange their changes. Sans-I/O.
+The gossip protocol, by which the replicas of eventual maps exchange their changes. This package performs no I/O.
 
 Start with `exchange`, the polling that both roles share. `client` and `member` complete it for each role. `horizon` decides
 when deletions may be forgotten, and `saving` tracks what a member has written to its disk.

@@ -1,4 +1,4 @@
-"""The client's side of gossip, which chooses one member, reads only the maps that are open, and completes flushes."""
+"""The client's side of the gossip protocol, which synchronises the open eventual maps with one member."""
 
 from __future__ import annotations
 
@@ -23,15 +23,19 @@ SILENT_MS: Final = 2000
 """How long a client waits for an expected query from its member before it switches to another member."""
 
 CUT_OFF_MS: Final = 5000
-"""How long a member may be out of sync with a majority before its clients switch. This is longer than one lost round."""
+"""
+How long a member may be out of sync with a majority before its clients switch to another member.
+
+This is long enough that a single lost message does not cause a switch.
+"""
 
 AVOID_MS: Final = 10_000
-"""How long a client keeps avoiding a member that it has left, counted from that member's next message."""
+"""How long a client avoids a member that has failed it, counted from when that member responds again."""
 
 
 class ClientGossip(Gossip):
     """
-    The gossip of a client, which polls and answers one member at a time.
+    Keeps a client's eventual maps up to date by exchanging changes with one member at a time.
 
     Attributes:
         preferred: The member to use whenever it is connected and not being avoided. It may be changed at any time.
@@ -46,9 +50,8 @@ class ClientGossip(Gossip):
         self._is_read_only = is_read_only
         self._member = ""  # the member in use
         self._chosen_ms = 0
-        self._avoided: dict[
-            str, int
-        ] = {}  # until when each member is avoided, in the order of their failures
+        # The time until which each member is avoided, in the order in which the members failed.
+        self._avoided: dict[str, int] = {}
         self._maps: tuple[bytes, ...] = ()  # the maps that our queries ask for
         self._loaded_maps: tuple[bytes, ...] = ()  # those that have been read completely at least once
         self._flushes: list[Request] = []
@@ -79,7 +82,11 @@ class ClientGossip(Gossip):
             self._ask(self._member, now)
 
     def _choose(self, reachable: list[str], now: int) -> str:
-        """Return the best member to use. If all of them are being avoided, they take turns."""
+        """
+        Return the member to exchange changes with, avoiding members that have failed recently.
+
+        If all reachable members have failed recently, they are tried in rotation.
+        """
         usable = [name for name in reachable if self._avoided.get(name, 0) <= now]
         for name in (self.preferred, self._member):
             if name in usable:
@@ -113,7 +120,7 @@ class ClientGossip(Gossip):
 
     @property
     def _silence_deadline(self) -> int:
-        """The time at which the member in use counts as unresponsive."""
+        """The time at which the current member is considered unresponsive, unless it sends a message first."""
         peer = self._peers.get(self._member)
         return NEVER if peer is None or peer.query is not None else peer.active_ms + SILENT_MS
 
@@ -155,7 +162,12 @@ class ClientGossip(Gossip):
         super()._handle_local_changes(now)
 
     def _add_new_maps(self) -> None:
-        """Read the newly opened maps from the beginning. If possible, pause the others instead of reading them again."""
+        """
+        Prepare to download the full contents of the maps that the application has just opened.
+
+        If the previously opened maps are fully loaded, their polling position is saved and polling resumes from there
+        after the download. Otherwise, all maps are downloaded again.
+        """
         old_maps, self._maps = self._maps, tuple(self.replica.maps)
         self._cursors.clear()
         for name, peer in self._peers.items():
@@ -166,7 +178,12 @@ class ClientGossip(Gossip):
             peer.cursor, peer.asked = BEGINNING, 0
 
     def _load_new_maps(self, peer: GossipPeer, reply: GossipReply, old_count: int, old_cursor: Place) -> None:
-        """Handle a reply that covers only the new maps. After the last one, resume polling all maps."""
+        """
+        Handle a reply that is part of the initial download of newly opened maps.
+
+        When the download is complete, resume polling all maps from `old_cursor`. `old_count` is the number of maps that
+        were already open.
+        """
         # The member counts the paused maps as being elsewhere, but this replica has them too.
         paused = self.replica.usage_without(self._maps[old_count:])
         self.replica.elsewhere = Usage(*[max(0, a - b) for a, b in zip(reply.elsewhere, paused, strict=True)])
@@ -181,14 +198,19 @@ class ClientGossip(Gossip):
         peer = self._peers[source]
         if source == self._member and (query := self._answerable_query(peer, is_overdue)):
             if self._is_read_only:
-                peer.has = self.replica.log.last  # it may not even pass on what another member has sent
+                peer.has = self.replica.log.last  # a read-only client must not send any changes
             is_urgent = is_overdue or self._has_unreported_flush(peer)
             self._send_changes(source, query, now, even_if_empty=is_urgent, coming={})
 
     # -- flushes -------------------------------------------------------------------------------------------
 
     def flush(self, request: Request, now: int) -> None:
-        """Complete `request` once all changes up to its `sequence` are safe and every open map has been loaded."""
+        """
+        Queue a flush request, which waits until this client's writes to eventual maps are durable.
+
+        The request completes once all changes up to number `request.sequence` are on a member's disk or in etcd, and
+        every open map has been loaded.
+        """
         if not request.sequence and self._has_flush_timed_out and not any(self._node.reachable_members()):
             request.reply = b""  # an earlier caller has already waited in vain, so reads do not wait again
             self._out.completed.append(request)

@@ -1,4 +1,4 @@
-"""The part of gossip that clients and members share: one outstanding query in each direction for each peer."""
+"""The part of the gossip protocol that clients and members share: polling peers for changes, and answering their polls."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ROUND_MS: Final = 1000
 """How long a query waits for changes before it gets an empty reply."""
 
 LOST_MS: Final = 2000
-"""The margin beyond two rounds after which an unanswered query is considered lost and is resent."""
+"""The extra time, on top of two polling intervals, after which an unanswered query is resent."""
 
 BATCH_MS: Final = 10
 """How long new changes are collected after a reply before they are sent."""
@@ -52,10 +52,10 @@ class GossipPeer:
     # The peer polls us.
     query: GossipQuery | None = None  # its query, while that waits for our reply
     queried_ms: int = 0
-    has: int = 0  # the number up to which it has our changes
+    has: int = 0  # the last of our changes that the peer has received
     is_behind: bool = False  # our last reply did not hold all changes
     partial_up_to: int = 0  # the end of the last such reply
-    reported_flush: int = 0  # the number that our last complete reply asked it to make safe
+    reported_flush: int = 0  # the last change that we have asked the peer to make durable
 
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
@@ -67,7 +67,7 @@ class GossipPeer:
     run: int = 0
     last_at_query: int = 0  # the number of our last change when its query arrived
     has_read_all: bool = False  # it has acknowledged a complete reply
-    safe: Place = BEGINNING  # up to which its changes are safe
+    safe: Place = BEGINNING  # the last of the peer's changes that is known to be durable
     reported_safe: Place = BEGINNING  # `safe` in our last reply
 
 
@@ -102,29 +102,29 @@ class Gossip(ABC):
         self._timers: list[tuple[int, int, Source]] = []  # a heap of (time, `GossipPeer.timer`, peer)
         self._last_number = 0  # numbers both queries and timers
         self._batch_until_ms = 0
-        self._flush_target = 0  # the highest number that a flush has waited for
-        self._safe_at_peer = 0  # the highest number that a member has reported as safe
+        self._flush_target = 0  # the highest change number that a flush has waited for
+        self._safe_at_peer = 0  # the last of our changes that a member has reported as durable
         self._resync: _Resync | None = None
 
     @abstractmethod
     def _ask_members(self, now: int) -> None:
-        """Make sure that a query is outstanding at each member that this node polls."""
+        """Request changes from each member that this node replicates from, unless a request is already outstanding."""
 
     @abstractmethod
     def _ask(self, source: Source, now: int) -> None:
-        """Poll a peer with `_send_query`, if this node polls it."""
+        """Request new changes from the peer `source`, unless this node does not replicate from that peer."""
 
     @abstractmethod
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
-        """Answer the peer's waiting query with `_send_changes`, if there is something to report or the query is overdue."""
+        """Reply to the peer's pending request for changes, if there is something to report or the request has timed out."""
 
     @abstractmethod
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        """Merge a reply whose horizon is acceptable, and poll the peer again."""
+        """Merge the changes in a peer's validated reply into the replica, and request the next changes."""
 
     @abstractmethod
     def _correct_clock(self, member: str, error_ms: int) -> None:
-        """React to a member whose clock is `error_ms` ahead of ours."""
+        """Adjust the replica's clock, given that the clock of `member` is `error_ms` ahead of it."""
 
     @property
     @abstractmethod
@@ -143,20 +143,24 @@ class Gossip(ABC):
     # -- connections ---------------------------------------------------------------------------------------
 
     def link_up(self, name: str, now: int) -> None:
-        """Start or resume polling after a member has connected and trusts this node."""
+        """Start or resume polling for changes, now that the member `name` is connected."""
         self.reschedule()
         if name in self._peers:
             self._peers[name].asked = 0  # the query or its reply may have been lost
         self._ask_members(now)
 
     def link_down(self, source: Source) -> None:
-        """Abandon any resync from a peer that has become unreachable, so that it can be restarted with another member."""
+        """
+        Handle the loss of the connection to a peer.
+
+        If a full resync from that peer is in progress, it is abandoned so that it can restart with another member.
+        """
         self.reschedule()
         if self._is_resyncing_from(source):
             self._resync = None
 
     def source_gone(self, source: Source, now: int) -> None:
-        """Forget a peer because its process has exited, or because this client has lost its connection to it."""
+        """Discard the gossip state of a peer that has restarted or disconnected."""
         self.link_down(source)
         self._peers.pop(source, None)
         if isinstance(source, str):
@@ -189,7 +193,12 @@ class Gossip(ABC):
     def _send_query(
         self, source: Source, now: int, *, maps: tuple[bytes, ...] = (), seen: Iterable[Place] = ()
     ) -> None:
-        """Ask `source` for the changes to `maps` (all maps by default), except our own and those already `seen` elsewhere."""
+        """
+        Ask the peer `source` for new changes to `maps`, or to all maps if none are given.
+
+        Except during a full resync, the peer is asked to omit the changes that came from this replica, and those up to
+        the positions in `seen`, which this replica already has.
+        """
         peer, run = self._peer(source, now), self.replica.run
         self._last_number += 1
         peer.asked, peer.asked_ms = self._last_number, now
@@ -233,7 +242,11 @@ class Gossip(ABC):
         peer.cursor = reply.since
 
     def _record_progress(self, member: str, reply: GossipReply) -> None:
-        """Remember how far we have read a member's changes, and complete a resync when its last reply has arrived."""
+        """
+        Record how far this replica has read the changes of `member`.
+
+        If `reply` is the last reply of a full resync, also delete the old keys that the member no longer has.
+        """
         if reply.is_complete:
             # A replica that has all of a member's changes is as much in sync as that member.
             self.horizon.note_synced(min(reply.time_ms, reply.synced_ms))
@@ -272,8 +285,9 @@ class Gossip(ABC):
 
     def _answerable_query(self, peer: GossipPeer, is_overdue: bool) -> GossipQuery | None:
         """
-        Return the peer's waiting query, or None if there is none. During a resync, a query is withheld until it is
-        overdue.
+        Return the peer's pending query if it may be answered now, or None otherwise.
+
+        While this replica is doing a full resync, a query is only answered once it has timed out.
         """
         return peer.query if self._resync is None or is_overdue else None
 
@@ -283,7 +297,12 @@ class Gossip(ABC):
     def _send_changes(
         self, source: Source, query: GossipQuery, now: int, *, even_if_empty: bool, coming: dict[int, int]
     ) -> None:
-        """Reply with the changes that the peer lacks. See `Replica.changes` for `coming`."""
+        """
+        Answer a peer's query with the changes that the peer does not have yet.
+
+        If there are none, the query stays pending unless `even_if_empty` is set. `coming` identifies the changes that
+        the peer is expected to receive from other members (see `Replica.changes`).
+        """
         peer, replica = self._peers[source], self.replica
         changes = replica.changes(
             peer.has,
@@ -320,7 +339,7 @@ class Gossip(ABC):
     # -- time ----------------------------------------------------------------------------------------------
 
     def reschedule(self) -> None:
-        """Schedule `deadline` to be recomputed. It depends on most of the state, so every kind of input calls this method."""
+        """Make the timer fire as soon as possible, so that `deadline` is recomputed. Call this after any input."""
         self.timer.set(0)
 
     def on_timer(self, now: int) -> None:
@@ -358,7 +377,7 @@ class Gossip(ABC):
                 self._end_round(source, now)
 
     def _handle_local_changes(self, now: int) -> None:
-        """React to a write or a newly opened map in this process."""
+        """Schedule an exchange with the peers after this process has written to an eventual map or opened a new one."""
         self._ask_members(now)
         self._mark_all_due()
 

@@ -18,8 +18,10 @@ FIRST_CHECKPOINT_MS: Final = 5000
 
 class Horizon:
     """
-    Decides when a replica may forget deletions, by tracking when it was in sync and which of its changes a majority
-    has.
+    Decides when a replica of the eventual maps may discard its records of deleted keys.
+
+    To do so, it tracks when the replica was last in sync with a majority of the members, and which of the replica's
+    changes a majority has received.
 
     Args:
         memory_ms: How long deletions are remembered.
@@ -56,18 +58,19 @@ class Horizon:
         self._caught_up_ms.pop(member, None)
 
     def synced_ms(self) -> int:
-        """Return the latest time at which this replica is known to have had every change that a majority had."""
+        """Return the latest time at which this replica is known to have been in sync with a majority of the members."""
         now_ms = self._replica.clock.now_ms()
         return max(self._synced_ms, self._reached_by_quorum(self._caught_up_ms.values(), own=now_ms))
 
     def has_deletions_before(self, horizon_ms: int, now_ms: int) -> bool:
-        """Return True if this replica has received all deletions before `horizon_ms`, with a margin for wrong clocks."""
+        """Return True if this replica has received all deletions made before `horizon_ms`, allowing for clock skew."""
         return self.synced_ms() > (horizon_ms + now_ms) // 2
 
     def shift_clock(self, error_ms: int) -> None:
         """
-        Shift the replica's clock by `error_ms`, and discard the checkpoints if the shift is large enough to invalidate
-        them.
+        Shift the replica's clock by `error_ms`.
+
+        A large shift also discards the checkpoints, because their timestamps are no longer meaningful.
         """
         self._replica.clock.shift(error_ms)
         if abs(error_ms) > self._interval_ms:
@@ -75,11 +78,13 @@ class Horizon:
 
     def add_checkpoint(self, now: int, acknowledged: Iterable[int]) -> bool:
         """
-        Record which changes a majority has, given the last change that each member has acknowledged.
+        Record the current time together with the last local change that a majority of the members has received.
+
+        `acknowledged` holds the number of the last change that each of the other members has acknowledged.
 
         Returns:
-            False if no checkpoint was added because the clocks were set back, which would make it count as old
-            immediately.
+            False if nothing was recorded because the clock has been set back. Such a checkpoint would let deletions be
+            forgotten too early.
         """
         self.next_checkpoint_ms = now + self._interval_ms
         replica = self._replica
@@ -90,7 +95,11 @@ class Horizon:
         return True
 
     def inherit(self, checkpoints: Iterable[tuple[int, int]]) -> None:
-        """Adopt the checkpoints of earlier members, and add one soon, because this member may be short-lived too."""
+        """
+        Load the checkpoints that earlier members saved in etcd.
+
+        The next checkpoint is scheduled early, because this member may not run for a full checkpoint interval.
+        """
         clock = self._replica.clock
         one_per_interval = {time // self._interval_ms: (time, number) for time, number in checkpoints}
         self.checkpoints = tuple(one_per_interval.values())
@@ -99,20 +108,25 @@ class Horizon:
         )
 
     def propose(self) -> int | None:
-        """Return the time of the latest checkpoint that is old enough, if a member may raise its horizon to it."""
+        """
+        Return a time before which deletions may now be forgotten, or None if there is no such time.
+
+        This is the time of the newest checkpoint that is older than the retention period for deletions, provided that
+        this replica has received all deletions before it.
+        """
         now_ms = self._replica.clock.now_ms()
         old = [time for time, _ in self.checkpoints if time <= now_ms - self._memory_ms]
         return old[-1] if old and self.has_deletions_before(old[-1], now_ms) else None
 
     def release_checkpoints(self) -> None:
-        """Drop the checkpoints that the horizon has passed, and allow their deletions to be forgotten."""
+        """Remove the checkpoints up to `Replica.horizon_ms`, and let `forget` discard the deletions that they cover."""
         while self.checkpoints and self.checkpoints[0][0] <= self._replica.horizon_ms:
             self._forgettable = max(self._forgettable, self.checkpoints[0][1])
             self.checkpoints = self.checkpoints[1:]
             self.is_forgetting = True
 
     def forget(self) -> list[tuple[bytes, bytes]]:
-        """Forget one batch of old deletions, and return the map and key of each."""
+        """Discard one batch of old deletion records, and return the map and key of each."""
         forgotten = self._replica.forget(self._forgettable)
         if not forgotten:
             self._forgettable = 0
@@ -121,7 +135,11 @@ class Horizon:
         return forgotten
 
     def _reached_by_quorum(self, others: Iterable[int], *, own: int) -> int:
-        """Return the highest value that enough other replicas have reached, or `own` if no others are needed."""
+        """
+        Return the highest value that a majority of the replicas has reached, given the values of the `others`.
+
+        This replica always counts towards the majority. If it forms a majority alone, the result is `own`.
+        """
         needed = self._quorum() - 1
         if not needed:
             return own

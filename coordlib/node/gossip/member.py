@@ -1,6 +1,8 @@
 """
-The member's side of gossip, which polls the other members and its own clients, saves the replica, and raises the
-horizon.
+The member's side of the gossip protocol.
+
+A member exchanges changes with the other members and with its own clients, saves its replica, and decides when
+deletions may be forgotten.
 """
 
 from __future__ import annotations
@@ -22,8 +24,9 @@ __all__ = ["MemberGossip"]
 
 CLIENT_MS: Final = 5
 """
-The time added to a member's polling rounds with clients for each peer that it has, so that even 20,000 clients are
-cheap.
+How much a member lengthens its clients' polling interval for each connected peer.
+
+This keeps the load low even with 20,000 clients.
 """
 
 
@@ -36,8 +39,8 @@ class MemberGossip(Gossip):
         saved: The maps as loaded from disk, or None if this member has no disk.
 
     Attributes:
-        wanted_horizon_ms: The horizon that this member is ready for. If the maps are kept in etcd, the replica only
-            adopts it after it has been saved there.
+        wanted_horizon_ms: The time before which this member is ready to forget deletions. If the maps are kept in etcd,
+            it only takes effect after it has been saved there.
     """
 
     def __init__(
@@ -57,7 +60,8 @@ class MemberGossip(Gossip):
         self._is_sealed = False
         self._last_from_client = 0  # the number of our last change after the latest reply from a client
         self._clock_errors: dict[str, int] = {}  # by member: how many ms its clock is ahead of ours
-        # By peer: once our changes are safe up to the number, the peer's changes are safe up to the place.
+        # Each peer's pending flushes, as (our change number, the peer's position). The peer's changes up to that
+        # position are durable once ours are durable up to that number.
         self._peer_flushes: dict[Source, list[tuple[int, Place]]] = {}
         if saved is not None and saved.notes:
             self._cursors = self._saving.restore(saved)
@@ -77,16 +81,16 @@ class MemberGossip(Gossip):
         self.horizon.remove_member(name)
 
     def has_read_all(self, name: str) -> bool:
-        """Return True if the member has everything in this replica, except possibly the latest changes."""
+        """Return True if the member `name` has received this replica's contents, except possibly the latest changes."""
         peer = self._peers.get(name)
         return not self.replica.log.last or (peer is not None and peer.has_read_all)
 
     def is_kept_by(self, name: str) -> bool:
-        """Return True if every change of this replica has been saved, or has been acknowledged by the member."""
+        """Return True if all of this replica's changes have been saved, or have been received by the member `name`."""
         return self.replica.log.last <= max(self._saving.up_to, self._acknowledged.get(name, 0))
 
     def seal(self) -> None:
-        """Stop accepting changes and pass on the remaining ones at once, because this member has no disk and is closing."""
+        """Prepare a diskless member for shutdown: stop accepting changes, and send the remaining ones to its peers."""
         if not self._is_sealed:
             self._acknowledged.clear()  # the others must acknowledge again, because they may have crashed since
         self._is_sealed = True

@@ -1,4 +1,4 @@
-"""Tracks which part of a member's replica is on its disk, and prepares the next batch. The driver does the writing."""
+"""Tracks which changes to eventual maps a member has saved, and prepares batches for the driver to write to disk."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SAVE_SIZE_BYTES: Final = 1 << 20
 """The size of one batch."""
 
 PAST_RUNS_MAX: Final = 16
-"""The number of earlier runs of the process that are remembered, for peers that have been away since then."""
+"""The number of earlier runs of a member whose last saved change is remembered, so that peers can resume from there."""
 
 
 class SavedMaps(NamedTuple):
@@ -35,7 +35,7 @@ class SavedMaps(NamedTuple):
 
     @staticmethod
     def first_notes() -> bytes:
-        """Return the initial notes for states restored from a backup, which list no earlier runs and no other members."""
+        """Return the initial replication metadata to store with eventual maps that were restored from a backup."""
         return cbor.encode([[], b""])
 
 
@@ -63,7 +63,11 @@ class SaveProgress:
         self._retry_ms = 0
 
     def restore(self, saved: SavedMaps) -> dict[str, Place]:
-        """Load the replica and its horizon. Return the cursor from which to poll each member."""
+        """
+        Load the saved maps and their metadata into the replica.
+
+        Return the position from which to resume reading each member's changes.
+        """
         runs, self._peer_notes = cbor.decode(saved.notes)
         self.past_runs = [Place(run, number) for run, number in runs]
         self._replica.restore(saved.states, dict(self.past_runs))
@@ -77,11 +81,11 @@ class SaveProgress:
 
     @property
     def safe(self) -> int:
-        """The number up to which every change is safe here, or 0 while a backlog is only partly saved."""
+        """The change number up to which all changes have been saved, or 0 while a multi-batch save is incomplete."""
         return self.up_to if self.up_to > self._partial_up_to else 0
 
     def mark_notes_stale(self) -> None:
-        """Request a save even if no key has changed."""
+        """Record that the replication metadata has changed, so that it is saved even if no key has changed."""
         self._are_notes_stale = True
 
     def add_forgotten(self, deletions: list[tuple[bytes, bytes]]) -> None:
@@ -109,7 +113,7 @@ class SaveProgress:
             self._next_save_ms = self._retry_ms = now + SAVE_AGAIN_MS
 
     def take_batch(self, cursors: Mapping[str, Place], size_bytes_max: int) -> SaveStates:
-        """Return a batch of the unsaved changes, up to `size_bytes_max` bytes, together with the notes to store."""
+        """Return a batch of up to `size_bytes_max` bytes of unsaved changes, together with the replication metadata."""
         replica, horizon = self._replica, self._horizon
         states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)
         if is_complete:

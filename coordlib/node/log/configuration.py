@@ -16,7 +16,8 @@ class ConfigurationEntry(NamedTuple):
     """
     The payload of a CONFIGURATION entry, including the committed member list that maps its names to disks.
 
-    Disk, Wire: CBOR [[voters, learners, outgoing], version, [member record, ...]].
+    The payload is encoded in CBOR as [[voters, learners, outgoing], version, [member record, ...]]. It is stored on
+    disk and sent to other members, so the format must not change.
     """
 
     configuration: Configuration

@@ -49,7 +49,7 @@ __all__ = ["Formation"]
 
 REFUSED_REMINDERS: Final = 2
 """
-The number of reminders for which a refused node waits for the members that have not answered.
+The number of `remind` calls, one per second, for which a refused node waits for the remaining members to answer.
 
 Those members may have learnt that the node's name has been assigned to a new disk.
 """
@@ -59,9 +59,9 @@ _NEVER: Final = 1 << 62
 
 class Formation:
     """
-    An `OrderedLog` without a leader or entries, which stands in until this member has formed or joined a cluster.
+    A placeholder `OrderedLog` that forms or joins a cluster. It has no leader and no entries.
 
-    Every decision is a change to the disk's identity. Once the change is durable, it is announced to the other members.
+    Each decision is written to the identity file, and is announced to the other members only once it is durable.
     """
 
     def __init__(
@@ -127,7 +127,9 @@ class Formation:
 
     def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
         """
-        Check whether `disks` lists a different disk for this node, and remember the refusal if it does.
+        Check that `disks` does not list a different disk id for this node.
+
+        If it does, but some members have not answered yet, the error is saved for `remind` to raise later.
 
         Raises:
             StartError: A different disk is listed, and all members have answered.
@@ -140,10 +142,7 @@ class Formation:
             self._refusal = refusal
 
     def remind(self) -> None:
-        """
-        Repeat announcements that may have been lost, and form a cluster from a quorum if bootstrapping. Called once a
-        second.
-        """
+        """Resend this node's announcement to its peers, and try again to form a cluster. Called once a second."""
         self._refused_reminders = self._refused_reminders + 1 if self._refusal else 0
         if self._refusal is not None and self._refused_reminders >= REFUSED_REMINDERS:
             raise self._refusal
@@ -154,7 +153,10 @@ class Formation:
 
     def try_to_form(self, *, has_waited: bool = False) -> None:
         """
-        Back a candidate, become a candidate, or form the cluster, as far as the announcements received so far allow.
+        Take the next step towards forming a cluster, based on the announcements received from the other members.
+
+        This node may vote for another member to form the cluster, nominate itself, or form the cluster if it has enough
+        votes.
 
         Args:
             has_waited: True if all running members have had time to answer, so that a quorum may be sufficient.
@@ -196,7 +198,7 @@ class Formation:
         self._enter(self._random_bytes(16), tuple(disks.items()), "formed a new cluster")
 
     def _may_back(self, candidate: str) -> bool:
-        """Return True if this node may switch its backing to `candidate`."""
+        """Return True if this node may vote for `candidate` to form the cluster, given any vote that it has already cast."""
         backed = self._disk.identity.backs
         if backed == self._disk.identity.node_id:
             return candidate < backed  # only to a lower name, so that one candidate always remains
@@ -220,7 +222,11 @@ class Formation:
             self._enter(form.cluster_uuid, form.disks, f"joined the cluster that {name!r} belongs to")
 
     def _enter(self, cluster_uuid: bytes, disks: tuple[tuple[str, bytes], ...], how: str) -> None:
-        """Write the cluster's id and disks to the identity file. This node belongs to the cluster once that is durable."""
+        """
+        Join a cluster by writing its id and its members' disk ids to the identity file.
+
+        This node belongs to the cluster once the write is durable.
+        """
         self._disk.change(cluster_uuid=cluster_uuid, disks=disks, backs="")
         self._out.say(
             logging.INFO,
@@ -250,9 +256,10 @@ class Formation:
 
     def awaited(self) -> list[str]:
         """
-        Return messages that describe what this node is waiting for: its member record, or an unreachable candidate.
+        Return human-readable messages that describe what must happen before this node can join a cluster.
 
-        The backers of an unreachable candidate cannot form a cluster until that candidate returns.
+        For example, the node may have to be added to the member list, or the member that was chosen to form the cluster
+        may have to become reachable again.
         """
         known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
         if self._refusal is not None:

@@ -31,7 +31,7 @@ class OwnDisk:
     """
     The identity of this node's disk, and the highest position that its log has reached.
 
-    Changes to the identity are written by an effect, before any other write of the same round.
+    The driver writes changes to the identity before any log writes that are pending at the same time.
 
     Attributes:
         reached: The highest (term, index) that this disk's log has reached.
@@ -45,16 +45,24 @@ class OwnDisk:
         self._out = out
 
     def change(self, **fields: Any) -> None:
-        """Update fields of the disk's identity. The change is durable once `Effects.identity` has been carried out."""
+        """Update fields of the disk's identity, and ask the driver to write the result to the identity file."""
         self._out.identity = self.identity = self.identity._replace(**fields)
 
     def log_found(self, end: tuple[int, int]) -> None:
-        """Initialise `reached` from the position at which the log ends at start-up, allowing for a recorded truncation."""
+        """
+        Initialise `reached` at start-up from `end`, the (term, index) of the last entry in the recovered log.
+
+        If a leader had truncated the log, the higher position that was recorded before the truncation is used.
+        """
         cut = self.identity.cut
         self.reached = max(end, cut.reached) if cut is not None and end >= cut.end else end
 
     def log_truncated(self, end: tuple[int, int]) -> None:
-        """Record that the next write truncates the log to `end`, which is lower than `reached`."""
+        """
+        Record in the identity file that the log is about to be truncated to the (term, index) `end`.
+
+        Without this record, the shorter log would be mistaken for data loss after a restart.
+        """
         cut = self.identity.cut
         if cut is None or cut.reached != self.reached or end < cut.end:
             self.change(cut=LogCut(self.reached, end))

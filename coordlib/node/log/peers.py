@@ -100,7 +100,11 @@ class Peers:
     # -- membership changes
 
     def follow(self) -> list[str]:
-        """Update the peers and their connections to match the membership. Return the names whose records no longer exist."""
+        """
+        Update the peers and their connections to match the member list.
+
+        Return the names of the peers that have been removed or replaced.
+        """
         membership, links = self.membership, self._out.links
         records = membership.records
         gone = [
@@ -147,8 +151,9 @@ class Peers:
 
     def take_offer(self, name: str, announce: Announce) -> bool:
         """
-        Record a node's offer of its disk for a member that has no disk yet. Return True if the offer is new and
-        acceptable.
+        Remember the disk id announced by a node that wants to join as the member `name`.
+
+        Return True if the id is new and was accepted. It is only accepted if no disk is recorded for that member yet.
         """
         peer = self.known.get(name)
         if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
@@ -204,8 +209,9 @@ class Peers:
 
     def announce(self, name: str) -> None:
         """
-        Send this node's announcement to a peer. While the cluster is forming, a decision is only announced once it is
-        durable.
+        Send this node's cluster id, disk id and log position to the peer `name`.
+
+        While the cluster is forming, nothing is sent if a change to the identity file has yet to be written.
         """
         if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
             self._out.send(name, self.membership.member_list)
@@ -318,10 +324,7 @@ class Peers:
             raise StartError(_wrong_disk(node_id, known, disk_id))
 
     def knows_this_disk(self, name: str) -> bool:
-        """
-        Return True if the peer `name` belongs to this cluster and has announced that it has this node's current disk on
-        record.
-        """
+        """Return True if the peer `name` belongs to this cluster and has this node's current disk id on record."""
         announce, identity = self.known[name].announce, self.disk.identity
         return (
             announce is not None
@@ -332,9 +335,10 @@ class Peers:
 
     def record_members(self) -> None:
         """
-        Save the membership changes since the cluster formed in the identity file.
+        Save the current member list in the identity file, if it has changed.
 
-        Otherwise a restart before the next snapshot would lose them, along with votes that a majority may need.
+        Otherwise, a restart before the next snapshot would make this node forget the newer members, whose votes may be
+        needed for a majority.
         """
         identity, membership = self.disk.identity, self.membership
         if membership.version or membership.records.keys() - membership.configured.keys():
@@ -350,7 +354,7 @@ class Peers:
             self.disk.change(recorded=tuple(sorted(recorded.items())))
 
     def unrecorded_disks(self) -> list[tuple[str, bytes]]:
-        """Return the (name, disk id) pairs that peers have offered but that the leader has not recorded in the log yet."""
+        """Return the (name, disk id) pairs of the joining members whose disks are not in the member list yet."""
         return [
             (name, peer.offered_disk)
             for name, peer in self.known.items()

@@ -1,7 +1,8 @@
 """
 Saving this node's own snapshots, sending snapshots to followers, and receiving them from the leader.
 
-All three work in chunks, at most a few per turn, so that heartbeats are never delayed. This module performs no I/O.
+All three work in chunks, at most a few per iteration of the event loop, so that heartbeats are never delayed. This
+module performs no I/O.
 """
 
 from __future__ import annotations
@@ -46,7 +47,11 @@ RESEND_MS: Final = 3000
 """How long a transfer may go without progress before all unacknowledged chunks are resent."""
 
 SAVING_PACE: Final = 4
-"""How many times faster than the log's growth a snapshot is saved. The log cannot be compacted until it is finished."""
+"""
+The number of snapshot bytes to write for each byte that is appended to the log in the meantime.
+
+The snapshot has to outpace the log, which cannot be compacted until the snapshot is complete.
+"""
 
 SAVED_CHUNKS_MAX: Final = 16  # per turn
 
@@ -189,7 +194,7 @@ class SnapshotSenders:
         transfer.progress_ms = now
 
     def step(self, now: int) -> None:
-        """Emit the effects that read and send the next chunks of each transfer, and abort transfers that have timed out."""
+        """Queue the next chunks of each snapshot transfer for sending, and abort the transfers that have timed out."""
         size = self._chunk_size_bytes
         for follower, transfer in list(self.transfers.items()):
             if now - transfer.last_heard_ms > SILENCE_MS_MAX:
@@ -266,8 +271,9 @@ class SnapshotReceiver:
 
     def receive(self, sender: str, chunk: SnapshotChunk) -> SnapshotAck | None:
         """
-        Process a snapshot chunk. Return an acknowledgement with the next offset wanted, or None if the reply is
-        deferred.
+        Process a chunk of a snapshot from the leader.
+
+        Return an acknowledgement with the next expected offset, or None if the reply must wait until the snapshot is durable.
         """
         disk = self._out.disk
         if chunk.term < self._raft.term:
@@ -313,7 +319,7 @@ class SnapshotReceiver:
 
     @property
     def _first_lacking(self) -> int:
-        """The position of the first event that the new state needs and this member lacks, or 0 if none is missing."""
+        """The position of the first event that the received snapshot needs but this member lacks, or 0 if there is none."""
         assert self._sink is not None
         first, next = self._sink.events()
         position = max(first, self._events.next)
@@ -336,7 +342,7 @@ class SnapshotReceiver:
         return None
 
     def stored(self, meta: SnapshotMeta) -> None:
-        """Offer a received snapshot to the Raft core and acknowledge it in full, now that its file is durable."""
+        """Pass a received snapshot to the Raft core once its file is durable, and acknowledge it to the leader."""
         if not self._is_finishing:
             return  # its contents have arrived by other means in the meantime
         self._is_finishing = False

@@ -5,7 +5,7 @@ A backup starts like a linearizable read, so it contains every write that comple
 its events correspond to a single log index. Eventual maps have no such point in time, but each key is at least as
 recent as it was on this member when the backup started.
 
-Disk: backup files store the pieces unchanged. See docs/internals/formats-disk.md.
+Backup files store the pieces as they are, so their format must not change. See docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Backups:
 
     def piece(self, group: ConsensusGroup, cluster_uuid: bytes, number: int, name: str, now: int) -> Reply:
         """
-        Return the backup's name and its piece `number`, which is empty after the last piece.
+        Return (name, data) for piece `number` of the backup `name`. Empty data marks the end of the backup.
 
         Pass an empty `name` to start a new backup.
 

@@ -1,4 +1,4 @@
-"""Carries out a log's disk effects, which write, read and send snapshots, and drop old entries."""
+"""Performs the disk I/O for a member's snapshots (writing, reading and sending them) and for log compaction."""
 
 from __future__ import annotations
 
@@ -35,10 +35,8 @@ class DiskAgent:
         self._group = group
         self._writers: dict[str, SnapshotWriter] = {}
         self._readers: dict[str, SnapshotReader] = {}
-        self.write_counts = [
-            0
-            # A histogram of log writes that took less than 1, 2, 4, ... 2048 ms, with a final bucket for longer writes.
-        ] * 13
+        # A histogram of log writes that took less than 1, 2, 4, ... 2048 ms, with a final bucket for longer writes.
+        self.write_counts = [0] * 13
         self.writes_ms = 0  # the total duration of all writes
 
     def count_write(self, duration_ms: int) -> None:

@@ -1,5 +1,5 @@
 """
-Refuses appends before events fill a disk, and frees the files of dropped events early when the disk is nearly full.
+Keeps event streams from filling a member's disk, by refusing appends and deleting obsolete event files early.
 
 Each member keeps a reserve of free space in which its log and snapshots can grow. As a result, all other commands still
 work while appends are refused, and so does the snapshot that retention needs. The remaining space is *room* for events,
@@ -28,7 +28,7 @@ RESERVE_BYTES: Final = 32 << 20
 
 LOW_BYTES: Final = 32 << 20
 """
-The amount of room below which a member logs warnings, frees files early and retains less of its log.
+The space left for events below which a member logs warnings, deletes obsolete files early and keeps a shorter log.
 
 The largest possible append is much smaller than this.
 """
@@ -39,7 +39,7 @@ WARNING_EVERY_MS: Final = 600_000
 
 class DiskSpace:
     """
-    Tracks the room for events on each member's disk, and refuses appends that would not fit.
+    Tracks how much disk space each member has left for events, and refuses appends that would not fit.
 
     Args:
         can_reach: Returns True if a peer is connected. The disks of disconnected peers are ignored.
@@ -61,19 +61,23 @@ class DiskSpace:
         self.is_low = False
 
     def measure(self) -> int:
-        """Return the room for events on this member's disk, allowing for each event being stored in the log as well."""
+        """
+        Return how many more bytes of events fit on this member's disk.
+
+        Each event counts twice, because it is stored both in the log and in an event file.
+        """
         spare = self._events.free_bytes // self._shards - RESERVE_BYTES - 2 * self._state_bytes
         room_bytes = max(0, spare // 2)
         self.reported(self._node_id, room_bytes)
         return room_bytes
 
     def reported(self, name: str, room_bytes: int) -> None:
-        """Record that the member `name` currently has `room_bytes` of room for events."""
+        """Record that the member `name` has disk space for another `room_bytes` bytes of events."""
         self._limits[name] = self._admitted + room_bytes
         self._unchecked_until = 0
 
     def _fullest(self) -> tuple[int, str]:
-        """Return the lowest limit among the reachable members, and the name of the member that has it."""
+        """Return (byte limit for events, name) for the reachable member that has the least disk space left."""
         return min(
             (limit, name)
             for name, limit in self._limits.items()
@@ -82,7 +86,7 @@ class DiskSpace:
 
     def admit(self, size_bytes: int) -> None:
         """
-        Charge `size_bytes` of new events against the room on every member's disk.
+        Reserve disk space for `size_bytes` of new events on all reachable members.
 
         Raises:
             QuotaExceeded: A member does not have enough room.
@@ -104,7 +108,7 @@ class DiskSpace:
 
     def tick(self, group: ConsensusGroup, now: int) -> None:
         """
-        Measure the free space, and run event retention if room is low. This is called once a second.
+        Measure the free disk space, and apply the event retention policy if space is low. Called once a second.
 
         Retention is normally driven by appends and snapshots, which may stop when the disk is nearly full.
         """

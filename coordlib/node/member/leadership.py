@@ -28,7 +28,7 @@ __all__ = ["Leadership", "succession"]
 
 STALLS_MAX: Final = 3
 STALLS_MS: Final = 30_000
-"""The period within which `STALLS_MAX` stalls make a member unfit. A single stall does not justify an election."""
+"""A member that stalls `STALLS_MAX` times within this period is considered unfit to lead."""
 
 RETRY_MS: Final = 10_000
 """How long a leader waits before it tries the same successor again. Writes are blocked during each attempt."""
@@ -36,14 +36,14 @@ RETRY_MS: Final = 10_000
 
 def succession(voters: Iterable[str], shard: int, shards: int) -> list[str]:
     """
-    Return the voters in the order in which they should lead `shard`.
+    Return the voters in order of preference for leading `shard`.
 
-    The shards are dealt to the voters like cards, and the deal then continues with the shards of a missing voter. The
-    voters' shares therefore differ by at most one, even when any single voter is missing, and a failure moves no other
-    leader.
+    Shards are assigned to the voters round-robin, and the shards of an unavailable voter are spread over the others in
+    the same way. The number of shards per voter therefore differs by at most one, even while one voter is down, and a
+    failure does not move the leaders of other shards.
 
-    Invariant: the order does not depend on which members are reachable. Members may disagree about that, and would then
-    hand over in a circle.
+    The order must not depend on which members are reachable. Members may disagree about that, and would then pass the
+    leadership around endlessly.
     """
     names = sorted(voters)
     turn, place = divmod(shard, len(names))
@@ -77,7 +77,9 @@ class Leadership:
 
     def election_timeouts(self, draw: Callable[[int, int], int]) -> Callable[[int, int], int]:
         """
-        Return a function that draws election timeouts, so that a member with priority 0 lets two elections pass first.
+        Return the function that picks this member's random election timeouts, based on `draw`.
+
+        A member with priority 0 waits two extra timeouts, so that other members are normally elected first.
 
         Such a member must campaign eventually, because it may be the only surviving member that has all committed
         entries.
@@ -91,8 +93,9 @@ class Leadership:
 
     def review(self, raft: Consensus, now: int) -> None:
         """
-        Reassess this member's fitness, and hand over the leadership if a better member has caught up. Called once a
-        second.
+        Reassess whether this member is fit to lead, and hand over the leadership if a better member is up to date.
+
+        This is called once a second.
         """
         profiles = self._profiles
         is_fit = len(self._stalls) < STALLS_MAX or now - self._stalls[0] > STALLS_MS
@@ -112,7 +115,7 @@ class Leadership:
         self._committed = raft.commit_index
 
     def leave(self, raft: Consensus) -> None:
-        """Hand over any leadership to the best successor, because this member is closing or being removed."""
+        """Transfer the leadership to the best successor if this member is the leader. Called before shutdown or removal."""
         if not raft.is_transferring and (successors := self._successors(raft)):
             self._begin(raft, successors[0], "this member is leaving")
 
@@ -159,8 +162,9 @@ class Leadership:
 
     def _rank(self, raft: Consensus, name: str) -> tuple[tuple[bool, bool, int], int]:
         """
-        Return a sort key that is higher for better leaders. Ties between profiles are broken by the shard's
-        `succession`.
+        Return a sort key that is higher the better suited the member `name` is to lead.
+
+        Members with equal priority and fitness are ranked by the shard's order of preference (see `succession`).
         """
         profile = self._profiles.own if name == raft.node_id else self._profiles.of(name)
         if self._shards == 1 or not raft.voters:

@@ -62,7 +62,7 @@ class LocalService:
         self._machine = machine
         self._waiting: dict[tuple[int, bytes], _Waiting] = {}  # oldest first
         self._by_topic: dict[object, dict[_Waiting, Keys]] = {}
-        # Invariant: nothing up to this point affects a query that is waiting for its topics.
+        # No change up to this point in the log affects any query that is waiting for specific data to change.
         self._settled = BEGINNING
         self._askers_count = 0
         self._asked_until_ms = 0
@@ -94,7 +94,7 @@ class LocalService:
         return self._log.term > 0 and self._machine.applied_index >= index
 
     def _quiet(self, waiting: _Waiting) -> MachineProgress:
-        """Return the point in the log up to which no change is known to affect the waiting query."""
+        """Return the log position up to which the waiting query is known to be unaffected by any change."""
         return BEGINNING if None in waiting.topics else self._settled
 
     def _answer(self, question: tuple[int, bytes], quiet: MachineProgress) -> bytes | None:
@@ -103,7 +103,7 @@ class LocalService:
         return self._machine.wait_condition(body, quiet) if self._has_applied(index) else None
 
     def _index_by_topic(self, waiting: _Waiting) -> None:
-        """Index a waiting query under the topics whose changes could answer it."""
+        """Index a waiting query by the data that it depends on, so that it is re-evaluated when that data changes."""
         index, body = waiting.question
         waiting.topics = self._machine.topics(body) if self._has_applied(index) else {None: None}
         if self._machine.news is None:
@@ -119,7 +119,11 @@ class LocalService:
                 del self._by_topic[topic]
 
     def settle(self, *, is_restored: bool = False) -> None:
-        """Answer the queries that no longer need to wait, after entries were applied or a snapshot replaced the state."""
+        """
+        Re-evaluate the waiting queries after the state has changed, and answer those that are ready.
+
+        `is_restored` means that a snapshot has replaced the whole state, so any query may be affected.
+        """
         if not self._waiting:
             self._machine.news = None
             return
@@ -139,10 +143,9 @@ class LocalService:
 
     def _affected_by(self, news: dict[object, list[bytes]]) -> Iterator[_Waiting]:
         """
-        Yield the waiting queries that may be affected by the changes in `news`.
+        Yield the waiting queries that may be affected by the changed keys in `news`.
 
-        Thousands of queries may be waiting for other keys of a busy map, so ruling one out takes less than a
-        microsecond.
+        The check for each query must be very cheap, because thousands of them may be watching other keys of a busy map.
         """
         for topic, changed in news.items():
             waiting = self._by_topic.get(topic)

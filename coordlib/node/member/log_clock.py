@@ -18,9 +18,9 @@ __all__ = ["LogClock", "logging_interval_ms"]
 BEHIND_MS_MAX: Final = 100
 AHEAD_MS_MAX: Final = 2000
 """
-How far the date may run ahead before it is corrected.
+How far the cluster's wall-clock time may run ahead of the members' clocks before it is corrected.
 
-This is larger than `BEHIND_MS_MAX`, because a delayed report makes the date appear to be ahead.
+This is larger than `BEHIND_MS_MAX`, because a delayed report makes a member's clock appear to be slow.
 """
 
 INTERVAL_MS_MIN: Final = 500
@@ -29,17 +29,19 @@ INTERVAL_MS_MAX: Final = 60_000
 
 def logging_interval_ms(left_ms: int) -> int:
     """
-    Return how long the log may remain without a new entry when the next deadline is `left_ms` away.
+    Return how often an idle leader should record the time in the log, if the next expiry is `left_ms` away.
 
-    Restarting all members loses the time since the last entry. This interval keeps that loss small compared with the
-    time remaining.
+    If all members restart, the time that has passed since the last log entry is not counted, which delays the expiry.
+    The interval keeps that delay small compared with `left_ms`.
     """
     return max(INTERVAL_MS_MIN, min(left_ms // 1000, INTERVAL_MS_MAX))
 
 
 class LogClock:
     """
-    Computes the cluster's elapsed time and date for one term of a leader.
+    The clock with which a leader timestamps log entries during one term.
+
+    It provides the cluster's elapsed time, which is monotonic, and the offset from that time to wall-clock time.
 
     In all methods, `now_ms` is the leader's monotonic clock.
     """
@@ -53,10 +55,10 @@ class LogClock:
 
     def start(self, logged_ms: int, received_ms: int) -> bool:
         """
-        Resume the elapsed time from the newest command in the log.
+        Start the clock, continuing from the timestamp of the newest command in the log.
 
-        Return False if there is no command and the date is not known yet. Elapsed time has no meaningful origin, so it
-        starts at the date of the first command.
+        If the log has no commands, the clock starts at the current wall-clock time instead. Return False if that is not
+        possible yet because fewer than a quorum of voters have reported their clocks.
 
         Args:
             logged_ms: The elapsed time of the newest command, or 0 if there is none.
@@ -87,8 +89,10 @@ class LogClock:
 
     def corrected(self, date_offset_ms: int) -> int:
         """
-        Return the corrected offset of the date from elapsed time, moving it only as far as a quorum of wall clocks
-        agrees.
+        Return the offset to add to the cluster's elapsed time to obtain wall-clock time.
+
+        The current offset, `date_offset_ms`, is kept unless a quorum of the voters' clocks agrees that it is too low or
+        too high. It is then adjusted only as far as all clocks in that quorum support.
         """
         if len(self._walls) < self._quorum:
             return date_offset_ms

@@ -20,7 +20,7 @@ from coordlib.node.common.timers import NEVER, Timer
 __all__ = ["SessionOwners"]
 
 REPORT_AGAIN_MS: Final = 100
-"""The interval at which a report is repeated, because it may be lost or reach a leader that cannot act on it."""
+"""The interval at which the sessions of exited processes are reported to the leader, until they have expired."""
 
 
 class SessionOwners:
@@ -53,8 +53,9 @@ class SessionOwners:
 
     def take_due(self, machine: Machine, now: int) -> tuple[int, ...]:
         """
-        Return the orphaned sessions to report to the leader. Each is returned repeatedly until its expiry is applied
-        here.
+        Return the sessions whose processes have exited, so that the leader can be asked to expire them.
+
+        A session is returned on every call until this member has applied its expiry.
         """
         self._orphans = _live(self._orphans, machine)
         self.timer.set(now + REPORT_AGAIN_MS if self._orphans else NEVER)

@@ -1,5 +1,5 @@
 """
-The profiles that members exchange, which state the commands that each supports and how well suited it is to lead.
+The profiles that members exchange, which list a member's supported commands and its suitability as leader.
 
 Invariant: the leader never appends a command that would stop a connected member, or that would stop enough known
 members to lose the quorum. This module performs no I/O.
@@ -68,7 +68,7 @@ class Profiles:
         Refuse a valid command if older members would be unable to apply it.
 
         An older member is ignored if it is down and not needed for a quorum, since it may be lost or in the middle of
-        an upgrade. It is also ignored if the log already contains a command that stops it.
+        an upgrade. It is also ignored if the log already contains a command that it cannot apply.
 
         Raises:
             UpgradeNeeded: Some members must be upgraded first. The error lists them.

@@ -109,8 +109,9 @@ class Reconfiguration:
 
     def tick(self, now: int) -> None:
         """
-        Take the next step of a membership change, if one is due. A leader's heartbeats ensure that this is called
-        often.
+        Take the next step of a membership change, if one is due.
+
+        This needs no timer of its own, because the leader wakes up regularly to send heartbeats.
         """
         raft, service, machine = self._raft, self._group.service, self._group.machine
         if now < self._next_ms or not (raft.is_leader and service.is_ready and service.term == raft.term):

@@ -49,10 +49,7 @@ class MemoryMaps:
 
 
 class SavingThread:
-    """
-    A background thread that saves changes to eventual maps. The node submits a batch once the previous one has
-    finished.
-    """
+    """A background thread that writes changes to eventual maps to storage, one batch at a time."""
 
     def __init__(self, file: MapsStore, name: str) -> None:
         self._file = file
@@ -62,7 +59,11 @@ class SavingThread:
         self._has_failed = False
 
     def begin(self, batch: SaveStates, ended: Callable[[bool], None]) -> None:
-        """Store a batch in the background, then call `ended` from an arbitrary thread with True if the batch is durable."""
+        """
+        Start saving `batch` in the background.
+
+        When the write finishes, `ended` is called on the background thread with True on success and False on failure.
+        """
         self._pool.submit(lambda: ended(self._write(batch)))
 
     def _write(self, batch: SaveStates) -> bool:
@@ -78,7 +79,11 @@ class SavingThread:
         return True
 
     def finish(self, batch: SaveStates | None, timeout_seconds: float) -> None:
-        """Store the final batch after any that are still pending, and close the file if that finishes within the timeout."""
+        """
+        Save the final `batch`, wait for all pending writes, and close the file.
+
+        The file is left open if the writes do not finish within the timeout.
+        """
         if batch is not None:
             self.begin(batch, lambda _: None)
         if self._pool.close(timeout_seconds, drain=True):

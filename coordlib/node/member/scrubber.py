@@ -1,5 +1,5 @@
 """
-Finds damaged events before a reader or a new member needs them, and repairs their files from other members.
+Detects corruption in a member's event files in the background, and repairs it with data from other members.
 
 A member slowly and continuously rereads all its events. Because an event is identical on every member, any intact copy
 can be used for a repair. A repair keeps the intact events of a file and fetches only the others, so two members can
@@ -154,7 +154,11 @@ class Scrubber:
         return self._repair
 
     def _go_on(self, repair: _Repair, now: int, events: Sequence[bytes] = ()) -> None:
-        """Advance a repair by copying some events, or by asking the next peer for them. `events` are those just received."""
+        """
+        Take the next step in repairing an event file: copy intact events, or ask a peer for the damaged ones.
+
+        `events` holds any events that have just been received from a peer.
+        """
         file, storage = repair.file, self._events
         self._repair_ms = now + 1
         if file not in storage.damage:  # the file has been dropped
@@ -207,7 +211,7 @@ class Scrubber:
     # -- status
 
     def _say(self, level: int, name: str, file: int, advice: str) -> None:
-        """Log the damage to `file` together with `advice`, at most once for each event name."""
+        """Log a message about the damage to `file`, unless the log event `name` has already been emitted for that file."""
         if (file, name) not in self._reported:
             self._reported.add((file, name))
             self._out.say(level, name, f"{self._events.damage[file]}. {advice}")

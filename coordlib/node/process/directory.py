@@ -8,7 +8,7 @@ The files are kept in the member's `data_dir`, or in a private runtime directory
     member.json      the `Run` record of the current or most recent member
     turns            locked briefly by a process that reads or changes the attachments
     attached-<name>  one per `MemberVersion`; its cluster objects hold shared locks on it until they close or their
-    process exits
+                     process exits
 
 Invariant: a member runs only while its process holds the lock. The other files only determine when it starts and stops.
 """
@@ -52,7 +52,7 @@ _CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_m
 @dataclass(frozen=True)
 class MemberVersion:
     """
-    The code, settings and secrets with which a cluster object wants the member to run.
+    A fingerprint of the code, settings and secrets that a cluster object expects this host's member to run with.
 
     Cluster objects with equal versions can share a member.
 
@@ -100,10 +100,14 @@ class MemberVersion:
 
 def wanted(attached: Sequence[MemberVersion]) -> MemberVersion | None:
     """
-    Return the version that the member should run, which is the newest among those with the strongest claim.
+    Choose which of the versions requested by this host's cluster objects the member should run with.
 
-    A version is skipped if it shares no secret with an older one, because its secret may be wrong and its member would
-    lock out the older cluster objects. A version that has failed to start is chosen only if there is no alternative.
+    Only the versions with the highest `claim` are considered. Among them, the version of `coordlib serve` wins, and
+    otherwise the newest one does. Return None if `attached` is empty.
+
+    A version is skipped if it shares no secret with an older one, because its secret may be wrong and the member would
+    then lock out the older cluster objects. A version that has failed to start is chosen only if there is no
+    alternative.
     """
     strongest = max((version.claim for version in attached), default=0)
     entitled = [version for version in attached if version.claim == strongest]
@@ -199,13 +203,12 @@ class MemberDirectory:
 
     def version_for(self, made_ms: int, *, is_pinned: bool = False) -> MemberVersion:
         """
-        Return the `MemberVersion` with which a cluster object in this process should attach. This may block on a DNS
-        lookup.
+        Return the `MemberVersion` that describes this process's code and settings. This may block on a DNS lookup.
 
-        Containers can share the directory without sharing a network, and the other members can reach only one of them.
-        A network that owns the member's address therefore has a stronger claim than one that does not. If that leaves a
-        tie, as it does behind NAT, the network that arrives later is a visitor, and runs the member only while no other
-        network is attached.
+        The version's `claim` determines which container runs the member when several containers share the directory but
+        not a network, since the other members can reach only one of them. A container that owns the member's address
+        ranks higher than one that does not. In a tie, as happens behind NAT, the container that arrived first ranks
+        higher.
         """
         version, attached = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned), self.attached()
         if neighbours := [other for other in attached if other.shares_network(version)]:
@@ -235,7 +238,7 @@ class MemberDirectory:
 
     def has_lock(self, lock: PosixLock, version: MemberVersion | None = None) -> bool:
         """
-        Return True if the file that `lock` refers to is still in the directory.
+        Return True if the file that `lock` refers to has not been deleted or replaced.
 
         The file is the directory's lock file by default, or the attachment file of `version` if one is given.
         """
@@ -255,8 +258,9 @@ class MemberDirectory:
 
     def remove_if_unused(self) -> None:
         """
-        Remove a temporary runtime directory if no cluster object is attached to it. The caller must hold the directory
-        lock.
+        Remove a temporary runtime directory if no cluster object is attached to it.
+
+        The caller must hold the directory lock.
         """
         if self._settings.data_dir is None:
             with self._taking_turns():
@@ -295,7 +299,7 @@ class MemberDirectory:
         """
         Register a cluster object as a user of the member, until `detach` is called or this process exits.
 
-        Return the lock that represents the attachment, and whether it is the first attachment with this version.
+        Return a file lock to pass to `detach`, and whether no other cluster object is registered with this version.
         """
         with self._taking_turns():
             lock = self._open(ATTACHED_PREFIX + version.name)
@@ -308,7 +312,7 @@ class MemberDirectory:
 
     def detach(self, version: MemberVersion, lock: PosixLock) -> bool:
         """
-        Release the attachment `lock`, and return True if no other cluster object is attached.
+        Unregister a cluster object by releasing its `lock`. Return True if no other cluster object uses the member.
 
         The last cluster object with a given version also removes that version's file.
         """
@@ -332,13 +336,13 @@ class MemberDirectory:
         return not os.path.exists(f"{self.path}/{ATTACHED_PREFIX}{version.name}")
 
     def attached(self) -> list[MemberVersion]:
-        """Return the versions that have at least one cluster object attached."""
+        """Return the member versions requested by the cluster objects that are currently using this directory."""
         with self._taking_turns():
             return self._attached()
 
     def remove_unused_versions(self) -> None:
         """
-        Remove the attachment files that killed processes left behind.
+        Remove the `attached-*` lock files that killed processes have left behind.
 
         Call this before starting a member, while holding the directory lock.
         """
@@ -367,12 +371,14 @@ class MemberDirectory:
     @contextlib.contextmanager
     def _taking_turns(self) -> Iterator[None]:
         """
-        Keep other processes from reading or changing the attachments for the duration of the block.
+        Hold an inter-process lock that serialises access to the `attached-*` lock files.
 
-        This is needed because testing a lock means holding it briefly, which another process could mistake for an
-        attachment. A process that is suspended inside the block delays the others by at most `TURN_SECONDS_MAX`.
+        Testing whether such a file is locked means locking it briefly, which another process could mistake for a
+        cluster object using the member. If the inter-process lock is not free within `TURN_SECONDS_MAX`, the block runs
+        without it, so that a suspended process cannot stall the others.
         """
-        # Any user who can read a directory can lock it. A runtime directory is private, and is removed during a turn.
+        # Avoid locking `data_dir` itself, because any user who can read a directory can lock it. A runtime directory is
+        # private, and is removed while this lock is held.
         lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(TURNS_NAME)
         try:
             deadline = time.monotonic() + TURN_SECONDS_MAX
@@ -384,10 +390,7 @@ class MemberDirectory:
 
 
 def owner_problem(data_dir: str) -> str:
-    """
-    Return a message that explains why the current user must not create files in `data_dir`, or "" if there is no
-    problem.
-    """
+    """Return the reason why the current user must not create files in `data_dir`, or "" if there is none."""
     owners = _owners(data_dir)
     for owner in owners - {os.geteuid()}:
         return (
@@ -407,8 +410,9 @@ def owner_problem(data_dir: str) -> str:
 
 def _owners(data_dir: str) -> set[int]:
     """
-    Return the ids of the users that own `data_dir` and its shards. A directory without an identity file has no owner
-    yet.
+    Return the ids of the users that own `data_dir` and its shards.
+
+    A directory without an identity file has no owner yet.
     """
     shards = []
     with contextlib.suppress(OSError):
@@ -425,8 +429,9 @@ def _owners(data_dir: str) -> set[int]:
 
 def _overwrite(descriptor: int, values: dict[str, Any]) -> None:
     """
-    Replace the file's content with `values`, as checksummed JSON. The file is written in place so that this works on a
-    full disk.
+    Replace the file's content with `values`, as checksummed JSON.
+
+    The file is written in place so that this works on a full disk.
     """
     data = json.dumps({**values, "checksum": crc32(json.dumps(values).encode())}).encode()
     if os.pwrite(descriptor, data, 0) < len(data):

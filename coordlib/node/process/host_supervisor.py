@@ -114,7 +114,7 @@ class HostSupervisor(Supervisor):
         """
         Return True if the member is kept running by another user's processes.
 
-        This is the case in a root shell, or in a worker that has switched users. A guest creates no files in the
+        This is the case in a root shell, or in a worker that has switched users. Such a process creates no files in the
         directory, because they would lock the owner out.
 
         Raises:
@@ -195,7 +195,9 @@ class HostSupervisor(Supervisor):
 
     def _review(self, last: Run, error: CoordError | None) -> Run:
         """
-        Complete and return the record of the member's last run, and log its problem unless another process already has.
+        Return the record of the member's last run, updated with the reason why the member stopped.
+
+        The reason is also logged, unless another process has already logged it.
 
         The caller must hold the directory lock.
         """
@@ -257,10 +259,10 @@ class HostSupervisor(Supervisor):
 
     def _compare_versions(self) -> bool:
         """
-        Return True once it is settled which version the member runs with.
+        Compare the member's code and settings with this cluster object's, and return True if the result is final.
 
-        That is the case when the member is running with this cluster object's version, or when it is going to keep a
-        different version. The latter is logged as a warning.
+        The result is final if the member is running with this cluster object's version, or if another version takes
+        precedence. In the latter case, any differences are logged as a warning.
         """
         if self._attachment is None:
             return False
@@ -290,11 +292,15 @@ class HostSupervisor(Supervisor):
         return True
 
     def _note_member(self, now: int) -> None:
-        self._is_first = False  # it may have adopted a killed process's member without starting one
+        self._is_first = False  # the member may have been started by a process that was since killed
         super()._note_member(now)
 
     def _report_here(self, problem: str, *, is_final: bool = False) -> None:
-        """Log a problem that cannot be recorded in the directory, unless this process has just logged the same one."""
+        """
+        Log why the member is not running, unless this supervisor has just logged the same problem.
+
+        This is used when duplicate messages cannot be suppressed across processes through the shared `Run` record.
+        """
         self.problem = problem
         if problem != self._reported:
             self._reported = problem
@@ -334,7 +340,7 @@ class HostSupervisor(Supervisor):
 
 class _Process:
     """
-    A member process started by this supervisor, which monitors it through its standard error. See `server.main`.
+    A member process started by this supervisor, which is monitored through its stderr pipe. See `server.main`.
 
     Attributes:
         error: The reason why the process failed, set once it has exited.

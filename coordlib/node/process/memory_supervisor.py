@@ -15,8 +15,9 @@ __all__ = ["MemoryDisk", "MemorySupervisor"]
 
 class MemoryDisk:
     """
-    The storage of an in-memory member. It lives as long as the cluster object, so data survives `close()` as it would
-    on disk.
+    The storage of an in-memory member.
+
+    It lives as long as the cluster object, so data survives `close()` as it would on disk.
     """
 
     def __init__(self, settings: MemberSettings) -> None:
@@ -28,8 +29,9 @@ class MemoryDisk:
 
 class MemorySupervisor(Supervisor):
     """
-    The supervisor of an in-memory member. It never restarts the member, because without a disk only a bug can make it
-    fail.
+    The supervisor of an in-memory member.
+
+    It never restarts the member, because without a disk only a bug can make it fail.
     """
 
     def __init__(

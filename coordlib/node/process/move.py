@@ -99,7 +99,7 @@ class StoredCluster:
         return UsageError(f"this cluster in etcd is closed: {text.decode(errors='replace')}")
 
     def exists(self) -> bool:
-        """Return whether a member has ever run with this prefix."""
+        """Return True if a cluster has been created under this key prefix in etcd."""
         return CLUSTER in self._read(*HEAD)
 
     def endpoints(self) -> list[str]:
@@ -128,10 +128,10 @@ class StoredCluster:
         self, directory: str, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0
     ) -> list[str]:
         """
-        Perform one member's part of a move to etcd. The caller must have the member's directory open.
+        Perform one member's part of moving a cluster from disk to etcd. The caller must have `directory` open.
 
-        This permanently closes the directory and records the member's vote in etcd. If the member then has a quorum of
-        votes, its state is copied to etcd.
+        This permanently disables the directory, and records the member's last log position in etcd. If a quorum of
+        members has done so with logs no newer than this member's, this member's state is copied to etcd.
 
         Returns:
             The members on which the move can be continued, or an empty list if the move is complete.
@@ -176,8 +176,9 @@ class StoredCluster:
 
     def _reserve(self, note: bytes) -> None:
         """
-        Mark an unused key prefix as closed, so that members cannot form an empty cluster there while it is being
-        filled.
+        Reserve an unused key prefix in etcd by marking it as closed, with `note` as the reason.
+
+        This keeps members from forming an empty cluster there while the data is being copied.
         """
         self.client.ask(Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), (PutOp(CLOSED, note),)))
         if self._read(GetOp(CLOSED)).get(CLOSED) != note:
@@ -256,7 +257,7 @@ class StoredCluster:
     def _read_archive(
         self, key: bytes, found: dict[bytes, bytes], take: Callable[[bytes], None]
     ) -> Sequence[Any]:
-        """Pass each block of the archive at `key` to `take`, and return the archive's notes."""
+        """Read the archive stored at `key` in etcd, call `take` with each block, and return the archive's metadata."""
         archive = Archive(key, self._keyring)
         archive.take(found.get(key, b""))
         if not self.client.run(archive.read_gen(take)):

@@ -1,6 +1,5 @@
 """
-Offline tools that create a one-member cluster from a backup (`restore`) or from a surviving member's directory
-(`repair`).
+Offline tools that create a one-member cluster from a backup or from a surviving member's data directory.
 
 The original cluster kept running after this state was saved, and there is no way to know how far it got. Its tokens,
 ids, revisions, positions and sessions may still be in use somewhere. The new cluster therefore continues from numbers
@@ -57,7 +56,8 @@ __all__ = [
     "skip_ahead",
 ]
 
-# Disk: these four constants must never change, because a later restore must produce higher numbers than an earlier one.
+# These four constants determine numbers that are stored on disk. They must never change, because a later restore must
+# produce higher numbers than an earlier one.
 EPOCH_MS: Final = 24 * 60 * 60 * 1000  # 15 bits of restore epochs last until 2114
 GRANTS_PER_MS: Final = 1 << 20  # a day's worth uses a third of the 48-bit counter's range
 ENTRIES_PER_MS: Final = 100  # a log index has 48 bits, which last until about the same year
@@ -131,8 +131,9 @@ def restore(
 
 def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
     """
-    Group the pieces of a backup by shard, and yield (shard index, pieces) pairs. Each shard's pieces start with a
-    header.
+    Group the pieces of a backup by shard, and yield (shard index, pieces) pairs.
+
+    Each shard's pieces start with a header.
     """
     index = -1
 

@@ -46,7 +46,7 @@ DriverMaker = Callable[[MemberSettings, PosixLock], ServerDriver]
 
 def driver_maker(settings: MemberSettings) -> DriverMaker:
     """
-    Return a factory for the driver that these settings call for, after importing the modules that it needs.
+    Import the member driver that `settings` requires (disk or etcd), and return a factory for it.
 
     Raises:
         ConfigError: A required extra is not installed.
@@ -156,8 +156,9 @@ class Server:
 
     def release(self) -> None:
         """
-        Release the directory lock so that another member can run, unless this one is stuck in a write. Call after
-        `finish`.
+        Release the directory lock so that another member can run. Call this after `finish`.
+
+        The lock is kept if the member's thread is still running, for example because it is stuck in a write.
         """
         self._lock.is_kept = self.driver.is_running
         self._lock.release()
