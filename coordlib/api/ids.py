@@ -58,10 +58,15 @@ FIRST_WINDOW_MS: Final = 10_000
 """The length of the first window. It is short because a killed process blocks its worker number until the window expires."""
 
 WINDOW_MS_MAX: Final = 600_000
-"""The longest window. Replicated as `ids_window_ms_max`, because restoring a backup skips this amount of id time."""
+"""
+The maximum length of a window.
+
+The replicated state has the same limit, `ids_window_ms_max`, because restoring a backup advances the timestamps of new
+ids by this amount.
+"""
 
 AHEAD_MS: Final = 1000
-"""How far ids may run ahead of the clock before minting waits."""
+"""How far the timestamps in ids may run ahead of the clock before minting has to wait."""
 
 WINDOW_UNITS_MIN: Final = 8
 """The shortest window, in time units. Without this minimum, a layout with long units would renew for every id."""
@@ -144,10 +149,7 @@ class _IdsBase:
 
     @property
     def window_ends(self) -> datetime | None:
-        """
-        The time (UTC) until which ids can be minted without contacting the cluster, or None before the first id is
-        minted.
-        """
+        """The time (UTC) until which ids can be minted without contacting the cluster, or None before the first id."""
         info = self._minter.info()
         return None if info.worker is None else self.layout.start_of(info.until_unit)
 
@@ -184,7 +186,7 @@ class _IdsBase:
             yield from self._await_gen(wanted, deadline)
 
     def _await_gen(self, need: NeedsWindow | NeedsWait, deadline: int) -> OpGen[None]:
-        """Wait until the minter can mint again."""
+        """Wait until ids can be minted again, either for a new time window or for the clock, as `need` specifies."""
         if isinstance(need, NeedsWindow):
             yield from self._await_window_gen(deadline)
         else:
@@ -200,7 +202,7 @@ class _IdsBase:
             )
 
     def _await_window_gen(self, deadline: int) -> OpGen[None]:
-        """Wait until the request for a window is granted or refused."""
+        """Wait until the cluster grants or refuses a new time window for minting ids."""
         wait = Join(self._join, deadline)
         try:
             yield wait
@@ -228,7 +230,7 @@ class _IdsBase:
             pass  # the cluster was just closed; this id is still valid, and the next call raises
 
     def _ask(self) -> None:
-        """Start a background request for a window, unless one is already in flight."""
+        """Request a new time window for minting ids in the background, unless a request is already in flight."""
         mine = object()
         if self._asking.setdefault(_ASKING, mine) is not mine:
             return
@@ -240,7 +242,7 @@ class _IdsBase:
             raise
 
     def _window_gen(self) -> OpGen[None]:
-        """Request a window until it is granted or refused, then wake all waiting callers."""
+        """Request a time window for minting ids until the cluster grants or refuses it, then wake all waiting callers."""
         error: CoordError | None = None
         try:
             yield from self._extend_or_lease_gen()
@@ -249,8 +251,7 @@ class _IdsBase:
             # Minting continues until the old window expires, and a later mint triggers a retry.
             self._minter.retry_renewal(RETRY_MS)
             if not self._is_revoked:
-                # Waiting callers receive the error anyway, and warning about each could log thousands of lines per
-                # second.
+                # Waiting callers receive the error anyway, and a warning for each one could flood the log.
                 log.log(
                     logging.DEBUG if self._waiting else logging.WARNING,
                     "ids %r: no new window: %s",
@@ -283,8 +284,7 @@ class _IdsBase:
             except NotHolder:
                 self._lease = None
             except (SessionExpired, LeadershipLost):
-                # Leases outlive sessions, so retry. If the lost reply granted a new lease, its first window goes
-                # unused.
+                # Leases outlive sessions, so retry. At worst, the lost reply granted a window that goes unused.
                 pass
 
     def _lease_gen(self) -> OpGen[None]:
@@ -386,8 +386,9 @@ class _IdsBase:
 
     def _return_gen(self, deadline_ms: int) -> OpGen[None]:
         """
-        Give the unused part of the window back, so that another process can use the worker number. Call `_revoke`
-        first.
+        Return the unused part of the time window to the cluster, so that another process can use the worker number.
+
+        `_revoke` must have been called first.
         """
         lease, self._lease = self._lease, None
         if lease is not None:
@@ -551,10 +552,7 @@ class AsyncIds(_IdsBase):
         )
 
     async def mint(self) -> int:
-        """
-        Return a new id, like `Ids.mint`. Cancelling a waiting task does not affect other tasks that are waiting for a
-        window.
-        """
+        """Return a new id, like `Ids.mint`. Cancelling this call does not affect other tasks that are waiting for ids."""
         try:
             return self._minter.mint()
         except (NeedsWindow, NeedsWait):
@@ -617,10 +615,7 @@ class Generators:
         return cast(AnyIds, found)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """
-        Stop all generators and give their windows back, so that their worker numbers are freed without waiting for
-        expiry.
-        """
+        """Stop all id generators, and release their worker numbers instead of leaving them to expire."""
         self._is_closed = True
         generators = list(self._generators.values())
         for ids in generators:

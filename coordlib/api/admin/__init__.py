@@ -1,4 +1,5 @@
 """
-Cluster administration from Python: membership changes in `members`, and backups and leadership transfers in
-`operating`.
+Cluster administration from Python.
+
+`members` changes the membership, and `operating` takes backups and transfers the leadership.
 """

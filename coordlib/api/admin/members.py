@@ -150,8 +150,9 @@ class _MembersBase:
         self, names: Collection[str] | None, states: Collection[str], deadline_ms: int
     ) -> OpGen[list[MemberInfo]]:
         """
-        Poll until no member in `names` (or no member at all, if it is None) is in one of `states`, and return all
-        members.
+        Poll until none of the members in `names` is in one of `states`, and then return the full member list.
+
+        If `names` is None, all members are checked.
         """
         while True:
             try:
@@ -229,8 +230,9 @@ def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], s
 
 def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], added_count: int) -> None:
     """
-    Reject a change that would leave the cluster without a quorum, because the caller has probably named the wrong
-    member.
+    Raise `ConditionFailed` if removing the members in `leaving` would leave the cluster without a quorum.
+
+    In that case, the caller has probably named the wrong member.
     """
     voters = [member for member in members if member.state == VOTER]
     staying = [member for member in voters if member.name not in leaving]

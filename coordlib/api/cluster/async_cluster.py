@@ -406,7 +406,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return self._participant(name, directory, is_async=True)
 
     async def export_transaction(self, name: str) -> ExportedCall:
-        """Extend the current transaction to one request to another application. See `Cluster.export_transaction`."""
+        """Export the current transaction, so that another application can join it. See `Cluster.export_transaction`."""
         return await self._node.arun(export_gen(current_scope(self._node), name))
 
     async def join_transaction(self, header: str, name: str) -> AsyncCalleeTransaction:
@@ -426,13 +426,14 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return await self._node.arun(transfer_gen(self._node, to))
 
     async def limit_history(self, size_bytes: int) -> None:
-        """Set how much history all maps keep together. See `Cluster.limit_history`."""
+        """Set the total size limit for the change history of all maps. See `Cluster.limit_history`."""
         await self._node.arun(limit_history_gen(self._node, size_bytes))
 
     async def backup(self, path: str | os.PathLike[str]) -> int:
         """
-        Back up the cluster to a file, as `Cluster.backup` does. If the call is cancelled, no partial file is left
-        behind.
+        Back up the cluster to a file, as `Cluster.backup` does.
+
+        If the call is cancelled, no partial file is left behind.
         """
         return await self._node.arun(backup_gen(self._node, path))
 

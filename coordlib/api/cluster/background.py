@@ -12,7 +12,7 @@ __all__ = ["BackgroundWork"]
 
 class BackgroundWork:
     """
-    Tracks which background work has yet to be resumed in one runtime, and the event loop that its tasks use.
+    A tracker for the background work, such as watch callbacks, that must be resumed after a fork or a restart.
 
     Args:
         work: All background work of the cluster object. Each item adds and removes itself.

@@ -147,7 +147,7 @@ class ClusterBase:
         self._member_settings = settings
         title = f"{name!r}, member {node!r}" if node else f"{name!r}, member"
         self._node = _member_node(settings, 0, check_count(shards), isolation, title, settings.data_dir or "")
-        # A dead callee may have used no database, in which case no other process has a reason to free its locks.
+        # Always run recovery. If a callee that used no database dies, nothing else would release its locks.
         self._node.registrar.declare(Registration("recovery", partial(_start_recovery, self._node)))
 
     def __repr__(self) -> str:
@@ -296,8 +296,7 @@ class ClusterBase:
 
     def asgi(self, *, token: str | None = None, read_only: bool = True) -> ASGIApp:
         """
-        Return an ASGI application that serves /livez, /readyz, /metrics and a status page, to mount in your own
-        application.
+        Return a mountable ASGI application that serves /livez, /readyz, /metrics and a status page.
 
         The cluster object begins to collect metrics for its operations, but is not started. See
         docs/operate/monitoring.md.

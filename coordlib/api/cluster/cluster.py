@@ -118,9 +118,9 @@ class Cluster(ClusterBase):
         """
         Start serving calls to the services that `participant` has declared, and to any that it declares later.
 
-        This calls `start()` first, and can safely be called again. The calls are served on threads of coordlib, so the method
-        returns. Call it in each process that should serve, for example in a server's startup hook. Avoid calling it at
-        import time in a module that shells and scripts also import.
+        This method calls `start()` first, and can safely be called again. It does not block while serving, because
+        calls are handled on background threads. Call it in each process that should serve, for example in a server's
+        startup hook. Avoid calling it at import time in a module that shells and scripts also import.
 
         Hosting lasts until `close()`. A forked child does not inherit it, and `start()` after `close()` does not resume it:
         call this method again in both cases.
@@ -198,8 +198,8 @@ class Cluster(ClusterBase):
                 called. It protects against a holder that hangs. By default the lock is held as long as its process lives.
             delay: The number of seconds, at most 3600, for which the lock stays blocked after its holder's session has expired.
                 This gives late writes time to arrive at a store that cannot check tokens.
-            on_lost: Called with the grant, on a thread of coordlib, when the lock has been lost.
-            on_suspended: Called in the same way when the cluster stops answering, so that the lock may soon be lost.
+            on_lost: Called with the grant, on a background thread, when the lock has been lost.
+            on_suspended: Called in the same way when the cluster stops responding and the lock may soon be lost.
 
         Raises:
             UsageError: An argument is invalid or exceeds its limit.
@@ -354,8 +354,9 @@ class Cluster(ClusterBase):
         resolve: str | None = None,
     ) -> Map[K, V] | EventualMap[K, V]:
         """
-        Return the replicated map `name` (at most 255 bytes). Maps do not have to be created first, so this call sends
-        nothing.
+        Return the replicated map `name` (at most 255 bytes).
+
+        Maps do not have to be created first, so this call sends nothing.
 
         Args:
             value_type: The type of the values: a dataclass, a pydantic model, a msgspec struct, or a type such as
@@ -671,9 +672,10 @@ class Cluster(ClusterBase):
         """
         Register a database (see `coordlib.txn.resources`), and return it.
 
-        Every process that uses the database must do this, except for forked children of one that already has. It neither
-        connects to the database nor starts the cluster, so errors in the database's settings are raised at the first use.
-        While the cluster is running, this process finishes the branches that dead processes have left prepared there.
+        Every process that uses the database must register it, although a forked child inherits the registration. This
+        method neither connects to the database nor starts the cluster, so errors in the database's settings are raised
+        on first use. While the cluster is running, this process commits or rolls back the prepared transactions that
+        dead processes have left in the database.
 
         Raises:
             UsageError: Another resource with this name is registered.
@@ -709,8 +711,9 @@ class Cluster(ClusterBase):
         self, name: str, *, directory: str | os.PathLike[str] | None = None
     ) -> Callable[[R2], R2]:
         """
-        Declare a service. Use the result to decorate a class, which is instantiated without arguments, or call it with
-        an object.
+        Declare a service that this application hosts.
+
+        Use the result as a class decorator, or call it with an existing object. A class is instantiated without arguments.
 
         Other applications can call the public methods of the service, which run on coordlib's threads. If the caller is
         in a transaction, `cluster.transaction()` joins it and can enlist databases. A service without a database
@@ -733,7 +736,9 @@ class Cluster(ClusterBase):
 
     def export_transaction(self, name: str) -> ExportedCall:
         """
-        Extend the current transaction to one request to another application. `coordlib.contrib` does this for HTTP.
+        Export the current transaction, so that another application can join it while handling one request.
+
+        For HTTP requests, the adapters in `coordlib.contrib` call this for you.
 
         Send the `header` of the result with the request, and pass the vote from the response to its `receive` method.
         If no vote is received, the transaction aborts.
@@ -767,8 +772,9 @@ class Cluster(ClusterBase):
 
     def transfer_leadership(self, to: str | None = None) -> str:
         """
-        Transfer leadership to the member `to`, or by default to the most suitable other member. Return the new leader's
-        name.
+        Transfer leadership to the member `to`, and return the new leader's name.
+
+        By default, the most suitable other member is chosen.
 
         Requests are delayed briefly during the transfer, but do not fail.
 
@@ -782,14 +788,14 @@ class Cluster(ClusterBase):
 
     def limit_history(self, size_bytes: int) -> None:
         """
-        Set how much history all maps keep together. The default is 16 MiB, and each shard has that much.
+        Set the total size limit for the change history of all maps. The limit is per shard, and defaults to 16 MiB.
 
         The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map with
         the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps old revisions
         readable for longer, but each member needs about four times its size in memory. See also `Map.keep_history`.
 
         Args:
-            size_bytes: From 4 MiB to 1 GiB. A change counts as its key, the value that it replaced, and 280 bytes.
+            size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280 bytes.
 
         Raises:
             UsageError: The size is out of range. Nothing was changed.

@@ -1,8 +1,8 @@
 """
 The node behind a `Cluster` or an `AsyncCluster`, on which locks, maps and transactions run their operations.
 
-Those objects keep their node across forks and restarts. So the node holds only what survives both, and passes everything else
-to the `Runtime` of the calling process.
+Locks, maps and other API objects keep the same node across forks and restarts. The node therefore holds only the state
+that survives both, and delegates everything else to the `Runtime` of the calling process.
 """
 
 from __future__ import annotations
@@ -57,11 +57,14 @@ class ClusterNode:
         make_shard: Callable[[int, int], ClusterNode] | None = None,
     ) -> None:
         """
+        Create a node without starting it.
+
         Args:
             make_driver: Creates a driver. Its argument is True in a forked child that has not restarted the node.
             clock: The clock of the drivers, in milliseconds.
             name: The cluster and this node's role in it, for messages.
-            journal_directory: Where hosted services keep their journal. None means in memory, and "" that there is no place.
+            journal_directory: Where hosted services keep their journal. None means in memory, and "" means
+                that no directory is available.
             is_local: The cluster exists only in this process, so a child that is forked after the start cannot use it.
             closes_at_exit: False if something else closes the node, as the node of shard 0 does for the others.
             observer_settings: How the status page reaches the members.
@@ -172,8 +175,9 @@ class ClusterNode:
 
     def is_alive(self) -> bool:
         """
-        Return False if the node is closed, or has failed in a way that requires a process restart. Never start the
-        node.
+        Return False if the node is closed, or has failed in a way that requires a process restart.
+
+        This does not start the node.
         """
         drivers = [shard.current_driver for shard in self.shards]
         return self.is_open and not any(
@@ -239,7 +243,7 @@ class ClusterNode:
 
     @property
     def registrar(self) -> Registrar:
-        """The registrar of this process. It raises the same errors as `driver`, but does not start the node."""
+        """This process's `Registrar`. Accessing it raises the same errors as `driver`, but does not start the node."""
         runtime = self._current_runtime()
         runtime.check_open()
         return runtime.registrar
@@ -282,7 +286,7 @@ class ClusterNode:
         self._shards.stop(driver, 0)
 
     def abort_start(self, driver: NodeDriver) -> None:
-        """Clean up after `wait_for_start` has raised, so that the next use starts again."""
+        """Clean up after `wait_for_start` has raised, so that the next operation tries to start the node again."""
         self._current_runtime().abort_start(driver)
 
     def close(self, timeout: float | None = NOT_GIVEN) -> None:

@@ -36,7 +36,8 @@ class Registration:
 
     Attributes:
         subject: The resource, or a description of the service that includes its name.
-        register: Makes it available in the calling process. Raises StorageFailed while another process owns its journal.
+        register: A function that makes the resource or service available in the calling process. It raises
+            StorageFailed while another process owns the service's journal.
     """
 
     subject: object
@@ -45,7 +46,7 @@ class Registration:
 
 
 class Registrar:
-    """Carries out the registrations for one runtime. Thread-safe."""
+    """A thread-safe helper that registers the declared databases and services once this process has a session."""
 
     def __init__(self, declared: Iterable[Registration] = ()) -> None:
         self._declared = list(declared)
@@ -69,7 +70,7 @@ class Registrar:
                 self._start_retrying(driver)
 
     def detach(self) -> None:
-        """Stop retrying, because the driver is stopping."""
+        """Stop retrying the pending registrations. This is called when the driver stops."""
         self._driver = None
         if self._retrying is not None:
             thread, stopping = self._retrying
@@ -126,7 +127,7 @@ class Registrar:
                 self._attempt(registration)
 
     def register_pending(self) -> dict[Registration, Exception]:
-        """Attempt every pending registration. Return the errors of those that remain pending, and log each new one."""
+        """Attempt every pending registration, and return the errors of those that failed. Repeated errors are logged once."""
         errors = {}
         for registration in self._pending.copy():
             try:

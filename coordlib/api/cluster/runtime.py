@@ -43,10 +43,14 @@ CLOSE_TIMEOUT_SECONDS: Final = 5.0
 NO_LIMIT_SECONDS: Final = 365 * 86400.0
 
 DRAIN_SECONDS: Final = 25.0
-"""How long `close` waits for hosted services. Together with the timeout, it fits in the 30 s of gunicorn and Kubernetes."""
+"""
+How long `close` waits for hosted services to finish their calls.
+
+Together with `CLOSE_TIMEOUT_SECONDS`, this fits in the 30-second shutdown grace period of gunicorn and Kubernetes.
+"""
 
 DRAIN_SHARE: Final = 0.8
-"""The share of an explicit timeout that hosted services get."""
+"""The fraction of an explicit `close` timeout that is spent waiting for hosted services."""
 
 COMPONENT_TIMEOUT_SECONDS: Final = 1.0
 """How long each component may take to close. Anything that it still holds afterwards expires in the cluster."""
@@ -56,7 +60,11 @@ OPEN_WARNING_COUNT: Final = 16
 
 
 class _OpenRuntimes:
-    """The cluster objects that run in this process. Their threads keep them alive, so no finalizer can report a leak."""
+    """
+    A registry of this process's open cluster objects, used to warn when the application fails to close them.
+
+    A finalizer cannot detect such a leak, because the objects' own threads keep them from being garbage-collected.
+    """
 
     def __init__(self) -> None:
         self._runtimes: set[Runtime] = set()
@@ -134,7 +142,7 @@ class Runtime:
         self._last_driver: NodeDriver | None = None  # kept after an aborted start
 
     def successor(self, *, is_inherited: bool) -> Runtime:
-        """Return the runtime for a forked child or for a restart. A child of a closed runtime starts out closed."""
+        """Return a new runtime for a forked child or a restart. If the parent's runtime is closed, so is the child's."""
         stays_closed = is_inherited and self.state is not RuntimeState.OPEN
         return Runtime(
             self._node,
@@ -220,7 +228,9 @@ class Runtime:
 
     def close(self, timeout: float | None, persistent: Collection[Component]) -> None:
         """
-        Drain the services, close the components and stop the drivers. If it is interrupted, the next call does the rest.
+        Wait for hosted services to finish, close the components and stop the drivers.
+
+        If this method is interrupted, call it again to complete the shutdown.
 
         Args:
             timeout: As for `Cluster.close`.
@@ -242,7 +252,7 @@ class Runtime:
         self.state = RuntimeState.CLOSED
 
     def drain(self, timeout_seconds: float) -> None:
-        """Let hosted services finish their work, which needs an open runtime. Then refuse further operations."""
+        """Wait for hosted services to finish their work in progress, and then stop accepting operations."""
         try:
             if self.state is RuntimeState.OPEN:
                 self.components.drain(timeout_seconds)

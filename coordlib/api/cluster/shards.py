@@ -41,7 +41,7 @@ N_co = TypeVar("N_co", bound=ShardNode, covariant=True)
 
 class Shards(Generic[N_co]):
     """
-    Creates the nodes of the other shards on demand, and applies each step of the first node's life cycle to them.
+    The per-shard nodes of a cluster object, which are created on demand and are started and stopped together.
 
     Args:
         first: The node of shard 0.
@@ -67,7 +67,7 @@ class Shards(Generic[N_co]):
         return [self.get(index) for index in range(self._first.shard_count or 1)]
 
     def other_drivers(self) -> list[NodeDriver]:
-        """Return the drivers that the other shards have in this process, without starting any."""
+        """Return this process's existing drivers for all shards except shard 0, without starting new ones."""
         return [driver for node in list(self._others.values()) if (driver := node.current_driver) is not None]
 
     def launch_others(self) -> list[NodeDriver]:

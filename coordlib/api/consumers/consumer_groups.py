@@ -16,7 +16,8 @@ Invariants:
   worker dies, its successor tries each event of that page separately and counts the attempt beforehand, which isolates
   any event that kills workers.
 
-Disk: the items of a group are "worker/<name>" and "<partition>". The items for its parked events are "<position>".
+A group's keys are named "worker/<name>" and "<partition>", and those of its parked events are named "<position>". These
+names are stored on disk, so they must not change.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class _Retry(NamedTuple):
 
 
 def partition_of(stream: str) -> str:
-    # Disk: the positions in stored claims depend on this mapping.
+    # The positions that are stored on disk depend on this mapping, so it must not change.
     return str(crc32(stream.encode()) % PARTITIONS)
 
 
@@ -255,7 +256,7 @@ class GroupWorker:
         self._retries: dict[str, _Retry] = {}
 
     def stop(self) -> None:
-        """Finish the round after the current event and stop. This method is thread-safe."""
+        """Ask the worker to stop once it has processed the current event. This method is thread-safe."""
         self._events.close()
 
     @property
@@ -264,8 +265,9 @@ class GroupWorker:
 
     def round_gen(self) -> OpGen[None]:
         """
-        Claim this worker's partitions, process their next events and acknowledge them. It is safe to call again after
-        an error.
+        Claim this worker's partitions, process their next events and acknowledge them.
+
+        It is safe to call again after an error.
         """
         mine = yield from self._share_gen()
         yield from self._work_gen(mine)
@@ -290,8 +292,9 @@ class GroupWorker:
 
     def _share_gen(self) -> OpGen[list[str]]:
         """
-        Release the partitions now assigned to other workers, claim any free ones assigned to this one, and return those
-        it owns.
+        Rebalance the group's partitions, and return those that this worker now owns.
+
+        The worker releases partitions that have been reassigned, and claims the ones assigned to it that are free.
         """
         prefix = self._group.claims
         if not self._is_present:
@@ -337,8 +340,9 @@ class GroupWorker:
 
     def _claim_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
         """
-        Write claims that set the partitions' owners, acknowledge events and record attempts. Return False if the write
-        is refused.
+        Store the owner, acknowledged position and attempt counts of each partition in `owners`.
+
+        Return False if the cluster refuses the write.
         """
         claims = {
             partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()
@@ -353,16 +357,16 @@ class GroupWorker:
 
     def _write_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
         """
-        Write `changes` if this worker is still registered and the claims of `partitions` are unchanged. Return True on
-        success.
+        Write `changes` on the condition that this worker is still registered and `partitions` have not been modified.
+
+        Return True if the changes were written.
         """
         has = self._group.claims.has
         conditions = [has(item, self._items.get(item)) for item in (self._name, *partitions)]
         try:
             return (yield from target.write_gen(changes, conditions))
         except Exception:
-            # The write may still take effect and release a partition that this worker is using, so continue under a new
-            # name.
+            # The write may still take effect and release a partition that is in use, so rejoin under a new name.
             yield from self.leave_gen()
             raise
 
@@ -418,8 +422,8 @@ class GroupWorker:
             shard = index_of(error.oldest - 1 - since)
             if not error.is_lost or part_of(since, shard) == part_of(self._group.after, shard):
                 raise
-            # The backup copied the shard with the claims later than the shard with the events. A group has no view to
-            # rebuild.
+            # The backup captured the group's position later than it captured the events, which are on another shard. A
+            # consumer group has no view to rebuild, so it can continue.
             self._warn(
                 "has handled events that were lost in a restore, and continues with the new ones", error
             )
@@ -512,8 +516,9 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
 
 class AsyncConsumerGroup(_GroupBase, TaskRunner):
     """
-    The asyncio version of `ConsumerGroup`. Its handlers may be coroutine functions, and run one at a time in the event
-    loop.
+    The asyncio version of `ConsumerGroup`.
+
+    Its handlers may be coroutine functions, and run one at a time in the event loop.
 
     Cancelling `run` or `close` cancels the running handler, and its event is delivered again.
 
@@ -531,10 +536,7 @@ class AsyncConsumerGroup(_GroupBase, TaskRunner):
         return await self._node.arun(self._lag_gen())
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
-        """
-        Wait up to `timeout` seconds for the group to reach `position`, and return True if it does. See
-        `ConsumerGroup.wait`.
-        """
+        """Wait for the group to reach `position`, and return False on timeout. See `ConsumerGroup.wait`."""
         return await self._node.arun(self._wait_gen(position, timeout))
 
     async def parked(self) -> list[ParkedEvent]:

@@ -37,8 +37,9 @@ def check_handler(handler: Handler, *, awaits: bool = False) -> None:
 
 def call(handler: Handler, *arguments: Any) -> None:
     """
-    Call a synchronous handler. On a worker thread, convert exceptions such as SystemExit so that they cannot kill the
-    thread.
+    Call a synchronous event handler with `arguments`.
+
+    On a worker thread, exceptions such as SystemExit are converted to RuntimeError so that they cannot kill the thread.
     """
     try:
         result = handler(*arguments)

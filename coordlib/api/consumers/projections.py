@@ -1,9 +1,10 @@
 """
 Projections, which keep a view such as a table of balances up to date with the events.
 
-A projection stores a mark, which is the position up to which it has read. If the view is a table or a replicated map,
-the view and the mark change in one transaction, so each event is applied exactly once. The lock only avoids duplicate
-work, because a process that has unknowingly lost it finds an unexpected mark and changes nothing.
+A projection stores a checkpoint (`Mark`), which is the position up to which it has read. If the view is a table or a
+replicated map, the view and the checkpoint change in one transaction, so each event is applied exactly once. The
+projection's lock only avoids duplicate work: a process that has unknowingly lost the lock finds an unexpected
+checkpoint and changes nothing.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ _REBUILD: Final = (
 
 
 class View(Protocol):
-    """The storage that holds a projection's view and its mark, which records the position that the view has reached."""
+    """The storage for a projection's data and for its checkpoint (`Mark`), which records how far it has read."""
 
     batch_events: int
 
@@ -86,10 +87,10 @@ class View(Protocol):
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: Grant) -> None:
         """
-        Call `change` with the view, and move the mark from `before` to `after`.
+        Call `change` to update the view, and move the projection's checkpoint from `before` to `after`.
 
         Raises:
-            ConditionFailed: The stored mark was not `before`. Nothing was changed.
+            ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
         """
 
     def close(self) -> None:
@@ -105,7 +106,7 @@ def _ahead(name: str, position: int) -> UsageError:
 
 
 class MapView:
-    """A projection's view that is stored in a replicated map. The mark is kept in a separate map."""
+    """A projection's view that is stored in a replicated map. The checkpoint is kept in a separate map."""
 
     batch_events = KEYS_MAX
 
@@ -113,9 +114,9 @@ class MapView:
         self._options = options
         self._node = node
         self._name = name
-        self._key = (
-            name if view is None else f"{name}@{view.name}"
-        )  # Disk: a projection into a different map starts from the first event
+        # This key is stored on disk, so its format must not change. It includes the map's name so that a
+        # projection into a different map starts from the first event.
+        self._key = name if view is None else f"{name}@{view.name}"
         self._view = view
         self._marks: Map[str, list[Any]] = Map(node, "coordlib.projections")
 
@@ -138,10 +139,7 @@ class MapView:
 
 
 class NoView(MapView):
-    """
-    The stand-in view of a projection that only has side effects. The mark is stored after each event has been
-    processed.
-    """
+    """A placeholder view for a projection that only has side effects. It stores a checkpoint after each event."""
 
     batch_events = 1
 
@@ -224,8 +222,9 @@ class _ProjectionBase(Runner):
 
         def poll() -> bool:
             """
-            Poll briefly and return True if the view reaches `position`. The time is limited because the task may be
-            cancelled.
+            Poll the view briefly, and return True if it reaches `position`.
+
+            The time is limited so that the thread exits soon after the waiting task is cancelled.
             """
             end_ms = min(deadline_ms, node.clock() + POLL_MS_MAX)
             with closing(self._spec.open_view()) as view:
@@ -299,7 +298,11 @@ class _Worker:
             raise
 
     def _take(self) -> tuple[Grant, View, BatchSubscription] | None:
-        """Acquire the lock, open the view and subscribe from its mark. Return None if another process holds the lock."""
+        """
+        Acquire the projection's lock, open its view and subscribe to the events after its checkpoint.
+
+        Return None if another process holds the lock.
+        """
         projection = self._projection
         grant = self._lock.acquire(timeout=LOCK_SECONDS)
         if grant is None:
@@ -323,8 +326,9 @@ class _Worker:
 
     def _resumable(self, position: int) -> int:
         """
-        Return the position from which to resume, given the mark's. Raise RevisionCompacted if the view contains lost
-        events.
+        Return the position from which to resume reading, given the stored checkpoint `position`.
+
+        Raise `RevisionCompacted` if the view includes events that were lost when the cluster was restored from a backup.
         """
         try:
             self._node.run(self._streams.check_position_gen(position))
@@ -372,8 +376,9 @@ class _Worker:
 
     def _apply_batch(self, grant: Grant, view: View, fetched: int) -> None:
         """
-        Apply the next batch of events and choose the size of the following one. Raise only if a single-event batch
-        fails.
+        Apply the next batch of events to the view, and adjust the batch size.
+
+        If a batch fails, the next round retries with a smaller one. The error is only raised for a batch of one event.
         """
         batch = self._events[: self._size]
         position = (
@@ -404,10 +409,8 @@ class _Worker:
             self.current = event
             try:
                 handlers.call(event, *view)
-            except (
-                ClusterClosed,
-                ForkedError,
-            ) as error:  # may come from another cluster; the runner checks its own
+            except (ClusterClosed, ForkedError) as error:
+                # The error may come from another cluster object. The runner checks its own separately.
                 raise RuntimeError(f"the function has raised {error!r}") from error
 
 
@@ -435,16 +438,14 @@ class Projection(_ProjectionBase, ThreadRunner):
         return self._position()
 
     def lag(self) -> int:
-        """
-        Return the number of events of any type that have been appended after the view's position. This works in any
-        process.
-        """
+        """Return the number of events of any type appended after the view's position. This works in any process."""
         return self._lag()
 
     def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """
-        Wait until the view includes all events up to `position`, such as the position of an aggregate that you just
-        changed.
+        Wait until the view includes all events up to `position`.
+
+        For example, to read your own write, pass the position of an aggregate that you have just changed.
 
         Args:
             timeout: The maximum time to wait, in seconds, or None to wait indefinitely.

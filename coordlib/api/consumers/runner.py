@@ -68,8 +68,9 @@ class Worker(Protocol):
 
     def close(self) -> None:
         """
-        Release the resources that the worker holds on its thread. Unlike `leave_gen`, this runs even if the cluster is
-        closed.
+        Release the resources that the worker holds on its thread.
+
+        Unlike `leave_gen`, this runs even if the cluster is closed.
         """
 
 
@@ -115,10 +116,7 @@ class Runner:
 
     @property
     def error(self) -> Exception | None:
-        """
-        The error that is holding up this process's worker, or None. A handler that does not return causes a
-        TimeoutError.
-        """
+        """The error that is holding up this process's worker, or None. A hung handler is reported as a TimeoutError."""
         return self._blockage() or self._failure
 
     def _blockage(self) -> TimeoutError | None:
@@ -158,8 +156,9 @@ class Runner:
 
     def _monitor(self, worker: Worker) -> threading.Event:
         """
-        Start a thread that detects blocked handlers and exposes errors to the metrics. Set the returned event to stop
-        it.
+        Start a thread that detects hung handlers and reports the worker's errors to the metrics.
+
+        Set the returned event to stop the thread.
         """
         has_ended, stalls = threading.Event(), root_of(self._node).component(Stalls)
 
@@ -217,8 +216,9 @@ class ThreadRunner(Runner):
 
     def close(self) -> None:
         """
-        Stop, and wait for the current events to be processed. Do not wait for a handler that `error` reports as
-        blocked.
+        Stop the worker, and wait for its background thread to finish the events in progress.
+
+        This does not wait for a hung handler, which the `error` property reports as a TimeoutError.
         """
         self._is_closed, thread = True, self._thread
         if self._worker is not None:
@@ -271,7 +271,7 @@ class TaskRunner(Runner, AsyncBlock):
         await self._task()
 
     async def close(self) -> None:
-        """Stop, and wait for the current events to be processed. If a handler is blocked, cancel the worker instead."""
+        """Stop the worker, and wait for it to finish the events in progress. Cancel its task if a handler hangs."""
         if self._running is None:
             return
         worker, task = self._running

@@ -1,5 +1,5 @@
 """
-Projection views that are stored in a SQL database. Their marks are kept in the table `coordlib_projections`.
+Projection views that are stored in a SQL database. Their checkpoints are in the table `coordlib_projections`.
 
 With a database server, each transaction is a branch of a resource (see `txn.resources`) that commits in one phase. As a
 result, the server aborts the transaction at its timeout even if this process freezes, and the transaction cannot commit
@@ -35,7 +35,7 @@ _MARIADB_NO_TABLE: Final = 1146
 
 
 class Mark(NamedTuple):
-    """The stored progress of a projection."""
+    """A projection's checkpoint: the stored record of how far it has read."""
 
     position: int = 0  # negated if the view has the events of another cluster
     is_live: bool = False  # whether `on_live` was called
@@ -64,7 +64,7 @@ def _is_table_missing(error: Exception) -> bool:
 
 class DatabaseView:
     """
-    A projection's view that is stored in database tables, together with its mark.
+    A projection's view that is stored in database tables, together with its checkpoint.
 
     The SQL statements use no parameters, because each driver has its own placeholder syntax.
 
@@ -87,8 +87,9 @@ class DatabaseView:
 
     def _open(self, connect: Callable[[], Any]) -> Any:
         """
-        Create the resource for the connection. Return None for SQLite, whose resource cannot use an application's
-        connection.
+        Create the transaction resource that matches the connection's database driver.
+
+        Return None for SQLite, because the SQLite resource cannot use a connection that the application has opened.
         """
         connection = self._connection
         if "psycopg" in self._drivers:
@@ -133,8 +134,9 @@ class DatabaseView:
     @contextmanager
     def _forbid_commit(self) -> Iterator[None]:
         """
-        Prevent the statements in this block from committing. MariaDB needs no help, because it refuses to commit in a
-        branch.
+        Prevent the code in the `with` block from committing the database transaction.
+
+        Nothing needs to be done for MariaDB, which already rejects COMMIT inside an XA transaction.
         """
         if self._resource is None:
             with self._forbid_commit_sqlite():
@@ -145,9 +147,8 @@ class DatabaseView:
                 f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int"
             )
             yield
-            with suppress(
-                self._connection.Error
-            ):  # the transaction has failed or finished, and the branch reports which
+            # An error here means that the transaction has failed or ended, which the commit will report.
+            with suppress(self._connection.Error):
                 self._execute("CLOSE coordlib_guard")
         else:
             yield
@@ -184,8 +185,9 @@ class DatabaseView:
 
     def _rows(self) -> dict[int, Mark]:
         """
-        Return the parts of the mark, keyed by shard index. The rows of shards after the first are named
-        "<name>@<index>".
+        Read the projection's checkpoint rows, and return them by shard index.
+
+        The row for shard 0 is named after the projection. The other rows are named "<name>@<index>".
         """
         found = {}
         for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
@@ -196,7 +198,7 @@ class DatabaseView:
         return found
 
     def _read_rows(self) -> dict[int, Mark] | None:
-        """Read the parts of the mark in a new transaction. Return None if the table does not exist yet."""
+        """Read the projection's checkpoint rows in a new transaction. Return None if the table does not exist yet."""
         try:
             with self._transaction():
                 return self._rows()

@@ -70,10 +70,7 @@ NOT_GIVEN: Never = cast(Never, _NotGiven())
 
 
 class Absent:
-    """
-    The type of `coordlib.ABSENT`, which stands for a missing value. None cannot be used for this, because it is a valid
-    value.
-    """
+    """The type of `coordlib.ABSENT`, the marker for a missing value. It is needed because None is a valid value."""
 
     __slots__ = ()
 
@@ -135,10 +132,14 @@ class Node(Protocol):
 
     @property
     def fresh_ms(self) -> int | None:
-        """A time such that everything committed before it is reflected in `maps`, or None if no such time is known yet."""
+        """The `clock` time as of which `maps` is known to be up to date, or None if that is not known yet."""
 
     def submit(self, request: Request) -> None:
-        """Send a request without waiting for its reply, provided that the node runs in this process. Never block or raise."""
+        """
+        Send a request without waiting for its reply. Do nothing if the node is not running in this process.
+
+        This never blocks or raises.
+        """
 
     # -- transactions
 
@@ -154,10 +155,7 @@ class Node(Protocol):
     def shard(self, index: int) -> Node: ...
 
     def send(self, request: Request) -> None:
-        """
-        Send a request, even while the cluster object is closing. Errors are stored in the request instead of being
-        raised.
-        """
+        """Send a request, even while the cluster object is closing. Any error is stored in the request, not raised."""
 
     # -- for API objects only: operations do not use the rest
 
@@ -206,7 +204,7 @@ class Node(Protocol):
         """The background work to resume in a forked child or after a restart. Each item adds and removes itself."""
 
     def register_now(self, subject: object) -> None:
-        """Register a declared resource if that is still pending, and raise the error if it fails."""
+        """Complete the pending registration of the resource `subject`, if there is one. Raise an error if it fails."""
 
 
 class NodeDriver(RequestDriver, Protocol):
@@ -287,7 +285,7 @@ class PersistentComponent(Component, Protocol):
     """A component that survives forks and `close()`, because the application holds references to its objects."""
 
     def restart(self) -> None:
-        """Become usable again, because the cluster object is being restarted after `close()`."""
+        """Make the component usable again when the cluster object is restarted after `close()`."""
 
 
 class Background(Protocol):
@@ -300,14 +298,16 @@ class Background(Protocol):
     @property
     def _was_cancelled(self) -> bool:
         """
-        True if the task stopped with its event loop. The work then resumes in the next loop that uses the cluster
-        object.
+        True if the task was cancelled because its event loop shut down.
+
+        The work then resumes in the next event loop that uses the cluster object.
         """
 
     def resume(self) -> None:
         """
-        Resume the work on the node's new driver, without blocking. If `needs_loop` is true, this is called in the event
-        loop.
+        Resume the work after a fork or a restart, without blocking.
+
+        If `needs_loop` is true, this is called in the event loop.
         """
 
 
@@ -337,7 +337,7 @@ def deadline_of(node: Node, timeout: float | None) -> int:
 
 def retry_in_outage_gen(node: Node, deadline_ms: int, attempt: Callable[[], OpGen[T]]) -> OpGen[T]:
     """
-    Run one step of a waiting method, and retry it for as long as the cluster is unavailable.
+    Run `attempt()`, retrying while the cluster is unavailable, until `deadline_ms`.
 
     Each attempt gets the full request timeout, even if that extends beyond the deadline.
 

@@ -61,7 +61,11 @@ DECIMAL_EXPONENT_MAX: Final = 10_000
 _MANTISSA_LIMIT: Final = 10**DECIMAL_DIGITS_MAX
 
 OBJECT_TAG: Final = 27
-"""The CBOR tag of [type name, arguments...], for types without their own. Source: http://cbor.schmorp.de/generic-object"""
+"""
+The CBOR tag for types that have no tag of their own. The content is [type name, arguments...].
+
+Source: http://cbor.schmorp.de/generic-object
+"""
 
 
 class Codec(NamedTuple):
@@ -99,7 +103,8 @@ class _Walk:
     """
     A traversal that validates a value and adds the CBOR tags that it needs.
 
-    It stops as soon as the value is known to be too large, because lists that share items can expand beyond any memory.
+    The traversal stops as soon as the value is known to be too large. Otherwise, nested lists that refer to the same
+    items many times could exhaust memory.
 
     Attributes:
         is_canonical: True if cbor2 will encode the result canonically without its much slower canonical mode.
@@ -316,10 +321,10 @@ _INT_OFFSET: Final = 1 << 63
 
 def encode_key(key: Any) -> bytes:
     """
-    Encode a map key, which must be str, bytes or int. bool is rejected, because a dict treats True and 1 as the same
-    key.
+    Encode a map key, which must be str, bytes or int.
 
-    Encoded keys of the same type sort in the same order as the original keys.
+    Encoded keys of the same type sort in the same order as the original keys. A bool is rejected, because a dict treats
+    True and 1 as the same key.
 
     Raises:
         UsageError: The key has another type, cannot be encoded, or is longer than 4 KiB.
@@ -355,8 +360,7 @@ def decode_key(data: bytes) -> Any:
 
 def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
     """
-    Return the range of encoded keys that start with `prefix` and lie between `start` (inclusive) and `stop`
-    (exclusive).
+    Return the range of encoded keys that begin with `prefix` and satisfy `start <= key < stop`.
 
     The range only contains keys of the same type as the arguments.
 

@@ -58,7 +58,7 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
 
 def check_result(function: Callable[..., Any], result: T) -> T:
     """
-    Return the result of a decorated function, after checking that it does not contain deferred code.
+    Return the result of a decorated function, after checking that the function has not deferred its work.
 
     Raises:
         FlavourError: The result is a coroutine, generator or similar object whose code has not run yet. Where possible,
@@ -85,17 +85,18 @@ def check_result(function: Callable[..., Any], result: T) -> T:
 
 
 def _is_unentered(result: object) -> bool:
-    """Return True if `result` is only useful in a `with` statement, unlike a file, a connection or a path."""
+    """
+    Return True if `result` is a context manager that does its work only when it is entered.
+
+    Files, connections and paths do not count, because they are also useful outside a `with` statement.
+    """
     return isinstance(result, AbstractContextManager | AbstractAsyncContextManager) and not (
         hasattr(result, "close") or hasattr(result, "aclose") or isinstance(result, os.PathLike)
     )
 
 
 def _hides_coroutine(function: Callable[..., Any]) -> bool:
-    """
-    Return True if `function` is a plain wrapper around an `async def`. Other functions may legitimately return
-    awaitables.
-    """
+    """Return True if `function` is a synchronous wrapper around an `async def` function."""
     return inspect.iscoroutinefunction(inspect.unwrap(function)) and not inspect.iscoroutinefunction(function)
 
 

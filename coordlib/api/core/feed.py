@@ -134,10 +134,10 @@ class Feed:
 
 class ShardsFeed(Feed):
     """
-    A feed that follows all shards. Its cursor has one part per shard (see `positions`), and each fetch comes from one
-    shard.
+    A feed that combines the items of all shards.
 
-    A poll stays outstanding at every shard, even between fetches. The shards that have answered are served in turn.
+    The cursor has one part per shard (see `positions`). A poll stays outstanding at every shard, even between fetches.
+    Each fetch returns the items of one shard, rotating among the shards that have answered.
     """
 
     def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
@@ -190,8 +190,10 @@ class ShardsFeed(Feed):
 
     def _ask(self, index: int, deadline_ms: int, *, is_early: bool) -> None:
         """
-        Send a poll to shard `index`, unless an identical one is outstanding. Shard 0's poll enforces the caller's
-        deadline.
+        Send a poll to shard `index`, unless an identical poll is already outstanding.
+
+        `is_early` means that `deadline_ms` is the caller's own, shorter deadline, so a timeout is not an error. Only
+        the poll of shard 0 uses that deadline.
         """
         before = self._asked.get(index)
         body = self._question(part_of(self.since, index))
@@ -225,7 +227,12 @@ class ShardsFeed(Feed):
 
 
 class FeedIteratorBase(Generic[T]):
-    """The base class of the sync and async iterators over a feed. Unless `has_begun` is true, the feed starts from now."""
+    """
+    The base class of the sync and async iterators over a feed.
+
+    If `has_begun` is true, iteration starts at the feed's cursor. Otherwise, it starts at the cluster's
+    current revision or position.
+    """
 
     def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
         self._node = node

@@ -29,7 +29,7 @@ class Guard(Protocol):
 
 def fence_of(guard: Guard, node: Node) -> Fence:
     """
-    Check that a grant can guard a write on `node`, and return its fence.
+    Check that a lock's grant can guard a write on `node`, and return the lock name and token to verify.
 
     Raises:
         UsageError: `guard` is not a grant, or comes from another shard or cluster, where its token has a different

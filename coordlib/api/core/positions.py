@@ -5,7 +5,7 @@ Each shard numbers its own events. A position has one 64-bit *part* per shard, w
 an ordinary number as long as only shard 0 has events. The position of a single event contains only the part for its own
 shard.
 
-Disk: applications, projections and consumer groups store positions.
+Applications, projections and consumer groups store positions on disk, so this format must not change.
 """
 
 from __future__ import annotations
@@ -88,9 +88,9 @@ def just_before(event: int) -> int:
 
 def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCompacted:
     """
-    Convert an error from the shard `index` into an error for a reader of all shards that had reached `after`.
+    Convert a `RevisionCompacted` error from shard `index` so that its positions cover all shards.
 
-    The reader can then resume after `oldest - 1` of the new error.
+    `after` is the position that the reader had reached. The reader can resume after `oldest - 1` of the new error.
     """
     oldest = with_part(after, index, error.oldest - 1) + 1
     return RevisionCompacted(error.message, **error.details | {"revision": after, "oldest": oldest})

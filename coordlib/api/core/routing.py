@@ -61,7 +61,9 @@ T = TypeVar("T")
 
 class Shard:
     """
-    A `Node` for the names that share one shard tag. It delegates everything except the driver to its root.
+    A `Node` that routes requests to the shard for one tag, which is the part of a name that selects the shard.
+
+    Everything except the driver is delegated to the `root` node.
 
     Args:
         name: One of the names with this tag, for error messages.
@@ -247,16 +249,20 @@ def shard_for(node: Node, name: str, default_tag: str = "") -> Node:
 
 
 def stream_shard(node: Node, name: str) -> Node:
-    """Return the node that serves the stream `name`. Streams without braces share a shard, so their events have one order."""
+    """
+    Return the node that serves the stream `name`.
+
+    All streams without a `{tag}` in their name are on the same shard, so that their events are totally ordered.
+    """
     return shard_for(node, name, EVENTS_TAG)
 
 
 def together(node: Node, other: Node) -> Node:
     """
-    Return the node for a single log entry that involves the names of both nodes.
+    Check that the objects behind two nodes can be used in one atomic operation, and return the node to use.
 
-    `other` may belong to a different cluster object. Tags are compared instead of shards, so that names that happen to
-    share a shard do not hide a mistake.
+    `other` may belong to a different cluster object. The check compares shard tags instead of shard numbers, so that a
+    mistake is reported even if the two names happen to be on the same shard.
 
     Raises:
         UsageError: The cluster has shards, and the tags differ.

@@ -127,8 +127,9 @@ class Scope:
 
     def add_hook(self, moment: Moment, hook: Hook, async_hook: Hook | None = None) -> None:
         """
-        Register `hook` to run at `moment`. If a task finishes the transaction, it awaits `async_hook()` instead, if
-        given.
+        Register `hook` to run at `moment`: before the commit, after the commit or after an abort.
+
+        If `async_hook` is given and an asyncio task finishes the transaction, `async_hook()` is awaited instead.
         """
         self.check_active()
         if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
@@ -154,8 +155,9 @@ class Scope:
 
     def before_commit_gen(self) -> OpGen[None]:
         """
-        Run the before-commit hooks and flush ORM sessions, repeating until none are left, because each may trigger
-        more.
+        Run the before-commit hooks and flush the ORM sessions.
+
+        This repeats until nothing is left to do, because a hook or a flush may add more hooks or changes.
         """
         hooks = self._hooks["before_commit"]
         while True:
@@ -174,8 +176,9 @@ class Scope:
 
     def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:
         """
-        Call the on-commit or on-abort hooks, logging any exceptions. If the outcome is unknown (None), only log a
-        warning.
+        Call the on-commit or on-abort hooks, and log any exceptions that they raise.
+
+        If `is_committed` is None, the outcome is unknown. In that case, log a warning and call no hooks.
         """
         if is_committed is None:
             log.warning(
@@ -278,7 +281,7 @@ class _BlockState(Enum):
 
 
 class TransactionBlock:
-    """An entry in the context's stack of transaction blocks. Creating it does not enter it."""
+    """One `with cluster.transaction()` block on the current context's stack. Call `enter` to push it onto the stack."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -315,8 +318,9 @@ class TransactionBlock:
 
     def remove_if_stale(self) -> bool:
         """
-        Remove this innermost block from the current context if the context should no longer be in it. Return True if
-        removed.
+        Pop this block from the current context's stack if it is stale, and return True if it was popped.
+
+        A block is stale if it was exited from another context, or if a new thread has inherited it.
 
         Raises:
             UsageError: The block's transaction was abandoned. The block has been removed.
@@ -333,7 +337,7 @@ class TransactionBlock:
         if self._state is _BlockState.RUNNING or self._token is None:
             return False
         try:
-            # It was left from elsewhere; this succeeds only where it was entered.
+            # The block was exited from another context. The reset only succeeds in the context that entered it.
             current_block.reset(self._token)
         except (ValueError, RuntimeError):
             return False  # a copy of that context, such as a task that has outlived the block
@@ -362,15 +366,20 @@ def _innermost_block() -> TransactionBlock | None:
 
 
 def innermost_scope() -> Scope | None:
-    """Return the caller's innermost transaction on any cluster object. If it was abandoned, raise `UsageError` once."""
+    """
+    Return the scope of the caller's innermost transaction on any cluster object, or None if there is none.
+
+    If the application dropped that transaction without ending it, the first call raises `UsageError`.
+    """
     block = _innermost_block()
     return None if block is None else block.scope
 
 
 def current_scope(node: Node) -> Scope | None:
     """
-    Return the caller's innermost transaction on the cluster object of `node`. See `innermost_scope` for possible
-    errors.
+    Return the scope of the caller's innermost transaction on the cluster object of `node`, or None.
+
+    See `innermost_scope` for possible errors.
     """
     block = _innermost_block()
     while block is not None and block.scope.node is not root_of(node):

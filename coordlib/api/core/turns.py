@@ -39,7 +39,8 @@ class Turn:
     """
     The queueing state of one call to a `@transactional` function, kept across its retries.
 
-    The turns for all of the call's subjects are acquired together, so callers cannot deadlock.
+    A subject is something that calls conflict over, such as a map key. Its turn is a cluster lock that lets those calls
+    run one at a time. A call acquires the turns for all its subjects at once, so calls cannot deadlock.
 
     Args:
         ignored: The subjects for which a read never joins the queue.
@@ -62,13 +63,21 @@ class Turn:
         self._withdrawal: Withdrawal | None = None
 
     def check_for(self, subject: Part) -> Part | None:
-        """Return the condition that no other caller holds the turn for `subject`, or None if the read need not check."""
+        """
+        Return a condition for a read to check: that no other transaction holds the queue lock for `subject`.
+
+        Return None if the read does not need this check.
+        """
         if self.subjects or subject in self._ignored or not (self.may_wait or self.may_restart):
             return None
         return Locks.is_free.part(_lock_of(subject))
 
     def take_gen(self, shard: Node, subject: Part) -> OpGen[bool]:
-        """Wait for the turn for `subject` and all earlier subjects. Return False if there was nothing new to wait for."""
+        """
+        Queue behind other transactions that conflict over `subject`, or over any earlier subject of this call.
+
+        Return False without waiting if this call has already queued for these subjects, or has run out of time.
+        """
         if subject not in self.subjects and len(self.subjects) < SUBJECTS_MAX:
             self.subjects.append(subject)
             self.end()
@@ -85,8 +94,9 @@ class Turn:
 
     def _wait_gen(self, ask: Request, locks: list[bytes]) -> OpGen[bool]:
         """
-        Wait briefly for the turn and return True if it was granted. Otherwise, evict any holder that has kept it too
-        long.
+        Wait briefly for the queue locks requested by `ask`, and return True if they were granted.
+
+        If they were not, break any of those locks whose holder has kept it for too long.
         """
         view, until_ms = ask.view, min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
         assert view is not None
@@ -102,7 +112,7 @@ class Turn:
         return False
 
     def end(self) -> None:
-        """Release the turn or leave the queue. This method is idempotent, and never blocks or raises."""
+        """Release this call's queue locks, or stop waiting for them. This is idempotent, and never blocks or raises."""
         if self._withdrawal is not None:
             self._node.submit(Withdrawal(self._withdrawal.command, self._withdrawal.undo))
             self._withdrawal = None

@@ -210,7 +210,11 @@ def _convert_dict(arguments: tuple[Any, ...], value: Any, is_stored: bool) -> di
 
 
 def _check_hashes(items: Collection[Any]) -> None:
-    """Reject items whose set would take quadratic time to build. The hashes of numbers and UUIDs are predictable."""
+    """
+    Raise `Unfit` if too many items have the same hash, because building a set of them would take quadratic time.
+
+    An attacker could choose such items, because the hashes of numbers and UUIDs are predictable.
+    """
     if len(items) > EQUAL_HASHES_MAX:
         hashes = _call(lambda: sorted(map(hash, items)), "set")
         if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
@@ -253,8 +257,9 @@ def _convert_parts(
 
 def _convert_union(union: Any, value: Any, is_stored: bool) -> Any:
     """
-    Convert `value` using the best-matching member of `union`: its own type, or else the class with the most similar
-    fields.
+    Convert `value` to or from its stored form, using the member of `union` that matches it best.
+
+    The value's own type is tried first. Classes are tried in order of how closely their fields match.
     """
 
     def distance(kind: Any) -> tuple[bool, int]:
@@ -345,7 +350,11 @@ def _restore(kind: Any, arguments: tuple[Any, ...], stored: Any) -> Any:
 
 
 def _construct(kind: Any, parts: dict[str, Any]) -> Any:
-    """Instantiate `kind` from its fields. Fields that the constructor does not accept are set afterwards, even if frozen."""
+    """
+    Create an instance of the class `kind` from the field values in `parts`.
+
+    Dataclass fields with `init=False` are set after construction, even if the class is frozen.
+    """
     if missing := sorted(getattr(kind, "__required_keys__", set()) - parts.keys()):
         raise ValueError(f"it lacks {missing[0]!r}")
     declared = getattr(kind, "__dataclass_fields__", {})
@@ -372,10 +381,7 @@ field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
 
 
 def _find_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
-    """
-    Return the type of each field of the class `kind`, substituting `arguments` for the type variables of a generic
-    class.
-    """
+    """Return the type of each field of the class `kind`. If the class is generic, `arguments` are its type arguments."""
     names = field_names(kind)
     if names is None:
         raise _unknown(kind)
@@ -446,7 +452,7 @@ def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any,
 
 
 def _describe_default(kind: Any, default: Any, factory: Any) -> str:
-    """Return a field's encoded default in hex, or "" if it has none or if it varies between calls, like a generated id."""
+    """Return a field's encoded default value in hex, or "" if there is no constant default (a random id, for example)."""
     with suppress(Exception):  # the application's factory may raise too
         values = (factory(), factory()) if callable(factory) else (default, default)
         first, second = (encode_value(_convert(kind, value, is_stored=False)) for value in values)

@@ -43,10 +43,8 @@ class HasValues(Generic[K, V]):
         self._codec = codec or CANONICAL
         self._is_typed = isinstance(codec, TypedCodec)
         self._has_classes = isinstance(codec, TypedCodec) and codec.has_classes
-        self._is_own_codec = self._is_typed or codec in (
-            None,
-            CANONICAL,
-        )  # our own codecs only raise other errors because of a bug
+        # With coordlib's own codecs, an unexpected exception is a bug, so it is not wrapped.
+        self._is_own_codec = self._is_typed or codec in (None, CANONICAL)
 
     def _encode(self, value: V) -> bytes:
         try:
@@ -79,7 +77,9 @@ class HasValues(Generic[K, V]):
 
     def _merge(self, key: K, stored: bytes | None, data: bytes) -> bytes:
         """
-        Return the new value `data`, extended with any fields of `stored` that only another version of the class has.
+        Return the new encoded value `data`, plus any fields of the `stored` value that the value class does not declare.
+
+        This keeps a write from erasing fields that another version of the application has stored.
 
         Raises:
             ValueUnreadable: Those fields cannot be preserved.

@@ -23,7 +23,7 @@ __all__ = ["is_equal", "known_part", "merge", "merge_all"]
 
 
 def is_equal(codec: Codec, stored: bytes, expected: bytes) -> bool:
-    """Return True if this version of the class decodes `stored` as the `expected` value."""
+    """Return True if the encoded values `stored` and `expected` are equal when read with this process's value class."""
     if stored == expected:
         return True
     known = known_part(codec, stored)
@@ -51,7 +51,7 @@ def _agrees(expected: Any, first: Any, second: Any) -> bool:
 
 def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
     """
-    Return the value `new`, extended with the fields of `stored` that this version of the class does not have.
+    Copy the fields of `stored` that this process's value class does not declare into `new`, and return the result.
 
     Raises:
         Unfit: Those fields cannot be preserved.
@@ -80,7 +80,11 @@ def merge_all(codec: Codec, stored: Sequence[bytes], new: Sequence[bytes]) -> li
 
 
 def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
-    """Raise Unfit unless one of the `new` values has every field and item of `unreadable`, any of which may be unknown."""
+    """
+    Check that a stored value that cannot be decoded can be overwritten without dropping any of its fields.
+
+    Raise `Unfit` unless one of the `new` values has all the fields and items of `unreadable`.
+    """
     stored = _plain(unreadable)
     lost = [_lost_part(stored, each) for each in list(map(decode_value, new)) or [None]]
     if all(lost):
@@ -124,7 +128,12 @@ def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) 
 
 
 def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]) -> Sequence[Any]:
-    """Preserve the unknown fields of a list's items. Items have no names, so only unchanged items can be matched."""
+    """
+    Return the items of the list `new`, with the undeclared fields of the matching `stored` items restored.
+
+    `known` is `stored` without the fields that the class does not declare. List items have no names, so only unchanged
+    items can be matched.
+    """
     if not _has_unknown(stored, known):
         return new
     if len(stored) != len(known):
@@ -151,7 +160,7 @@ def _has_unknown(stored: Any, known: Any) -> bool:
 
 
 def known_part(codec: Codec, stored: bytes) -> bytes | None:
-    """Return `stored` as this version of the class would encode it, or None if this version cannot decode it."""
+    """Decode and re-encode `stored`, which drops any undeclared fields. Return None if it cannot be decoded."""
     try:
         return codec.encode(codec.decode(stored))
     except (Unfit, CBORError, UsageError):

@@ -1,9 +1,9 @@
 """
 One transaction's reads and writes of the replicated state. The writes are buffered and sent with the commit.
 
-All reads use one revision, which is pinned by the first read. Reading a key that has changed since that revision is a
-conflict, so the application never sees values from different revisions. Reading a key a second time needs no request,
-and a transaction sees its own writes.
+All reads use one snapshot revision (`_pin`), which the first read determines. Reading a key that has changed since that
+revision is a conflict, so the application never sees values from different revisions. Reading a key a second time needs
+no request, and a transaction sees its own writes.
 
 All keys and values in this module are already encoded (see `codec`). The commit itself is in `api.transactions`.
 """
@@ -90,7 +90,7 @@ class WriteBuffer:
         why_read_only: The error message for a write to a read-only transaction.
 
     Attributes:
-        shard: The node for the names that the transaction uses, once it has used one.
+        shard: The node of the shard that the transaction is bound to by its first read or write.
         refuse_use: A function that raises an error. It is set while the transaction has a resource that cannot prepare.
         on_write: A function that is called before each change, once the transaction has a savepoint.
     """
@@ -131,7 +131,7 @@ class WriteBuffer:
 
     def use(self, node: Node) -> None:
         """
-        Bind the transaction to the shard of `node`, because it reads or writes a name on that shard.
+        Bind the transaction to the shard of `node`, before it reads or writes an object on that shard.
 
         Raises:
             UsageError: The transaction has already used a name that may be on another shard.
@@ -145,12 +145,20 @@ class WriteBuffer:
         self.stop_waiting_for_turns()
 
     def stop_waiting_for_turns(self) -> None:
-        """Stop waiting for turns, because the transaction now holds something that the holder of a turn may need."""
+        """
+        Stop this attempt's reads from queueing behind conflicting transactions (see `turns`).
+
+        Call this once the transaction holds a lock or uses a database, because waiting could then cause a deadlock.
+        """
         if self._turn is not None:
             self._turn.may_wait = False
 
     def stop_restarting_for_turns(self) -> None:
-        """Stop abandoning this attempt in order to take a turn, because the function cannot be run again."""
+        """
+        Stop this attempt from restarting in order to queue behind conflicting transactions (see `turns`).
+
+        Call this once the `@transactional` function can no longer be retried safely.
+        """
         if self._turn is not None:
             self._turn.may_restart = False
 
@@ -194,7 +202,11 @@ class WriteBuffer:
         return self._answers[question][0]
 
     def _pin_gen(self, question: Part | None = None, *more: Part) -> OpGen[list[Any]]:
-        """Check that all earlier reads and the conditions `more` still hold, answer `question`, and pin that revision."""
+        """
+        Advance the transaction's snapshot to the current revision, and return the results of the query `question`.
+
+        Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `more` fails.
+        """
         index, results = 0, []
         known = -1
         # Other tasks may read in the meantime, so repeat until no new reads have appeared.
@@ -207,7 +219,12 @@ class WriteBuffer:
         return results
 
     def _read_gen(self, conditions: list[Part], question: Part | None) -> OpGen[list[Any]]:
-        """Send a `Transactions.read` query. If another caller holds the turn for `question`, wait for the turn first."""
+        """
+        Check `conditions` and run the query `question` in one request.
+
+        If conflicting transactions are queueing for the same data (see `turns`), wait in that queue first. Raise
+        `TransactionConflict` if this transaction is not allowed to wait.
+        """
         turn = self._turn
         if turn is not None and question is not None and (is_free := turn.check_for(question)):
             body = Transactions.read.encode([*conditions, is_free], question)
@@ -235,7 +252,7 @@ class WriteBuffer:
         elif mod > self._pin:
             raise self._conflict(mod, question)
         elif value is None and (map_revision > self._pin or not map_revision):
-            # The key is missing now, but may have existed at the pinned revision.
+            # The key is missing now, but may have existed at the snapshot revision.
             value, _, mod, _, _ = yield from self._pin_gen(question)
         return value, mod
 
@@ -269,7 +286,7 @@ class WriteBuffer:
     ) -> OpGen[tuple[dict[bytes, bytes], Part]]:
         """Read a range from the cluster, and return its items together with the condition that they are unchanged."""
         if self._pin is None:
-            # A map's revision may be old, whereas the pin must be the current revision.
+            # A scan returns the map's revision, which may be old, whereas the snapshot needs the current revision.
             yield from self._pin_gen()
         pin = self._pin
         assert pin is not None
@@ -280,7 +297,7 @@ class WriteBuffer:
             stop = flat[-2] + b"\0"  # later keys were not read
         condition = Maps.range_is_at.part(name, pin, start, stop)
         if self._pin != pin or not 0 < revision <= pin:
-            # The map has changed since the pinned revision, or is empty now and may not have been empty then.
+            # The map has changed since the snapshot revision, or is empty now and may not have been empty then.
             yield from self._pin_gen(None, condition)
         return dict(zip(flat[::2], flat[1::2], strict=True)), condition
 
@@ -315,12 +332,16 @@ class WriteBuffer:
         self._expiries[name, key] = (None if value is None else ttl_ms), keeps_expiry
 
     def write(self, question: Part, part: Part, guard: tuple[bytes, int] | None = None) -> None:
-        """Buffer the write `part` to state other than a map, replacing any earlier write for the same `question`."""
+        """
+        Buffer the write `part` to a counter, a stream or other state that is not a map.
+
+        `question` is the query that reads the same state. It serves as the key, so a later write replaces an earlier one.
+        """
         self._check_write(guard)
         self._parts[question] = part
 
     def written(self, question: Part) -> Part | None:
-        """Return the write that was buffered for `question` by `write`, or None."""
+        """Return the buffered write to the state that the query `question` reads, or None if there is none."""
         return self._parts.get(question)
 
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
@@ -376,7 +397,7 @@ class WriteBuffer:
         return self._writes.copy(), self._expiries.copy(), self._guards.copy(), self._parts.copy()
 
     def restore_writes(self, copy: tuple[dict[Any, Any], ...]) -> None:
-        """Undo the writes since `copy_writes`. The reads remain conditions of the commit."""
+        """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
         self._writes, self._expiries, self._guards, self._parts = copy
         if self.on_write is not None:
             self.on_write()

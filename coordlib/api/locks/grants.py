@@ -73,10 +73,7 @@ class Grant(ABC):
 
     @abstractmethod
     def remaining(self) -> float:
-        """
-        Return the number of seconds for which the lock is guaranteed to stay held, even if the cluster stops
-        responding.
-        """
+        """Return how many seconds the lock is guaranteed to stay held, even if the cluster stops responding."""
 
     @abstractmethod
     def ensure_held(self) -> None:

@@ -136,7 +136,11 @@ def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]
 
 
 def _state_before_gen(node: Node, key: bytes, token: int) -> OpGen[str | None]:
-    """Return the state of the oldest holder, or None if every holder up to `token` is known to have given up the lock."""
+    """
+    Return the state of the lock's oldest holder, or None once all holders with tokens up to `token` are gone.
+
+    If the query fails, return "broken", so that the caller keeps waiting.
+    """
     try:
         info = yield from _read_info_gen(node, key)
     except DefiniteError:

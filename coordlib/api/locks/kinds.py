@@ -1,8 +1,8 @@
 """
 Reentrant locks, semaphores and read-write locks.
 
-The cluster grants all of them by one rule (see `coordlib.machine.locks`). On the caller's side they differ only in their
-number of permits, and in the holds that a thread or task can have.
+The cluster grants all of them by the same rule (see `coordlib.machine.locks`). On the caller's side, they differ only
+in their number of permits and in whether one thread or task can hold them several times.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ class Semaphore(_Counting, Lock):
     """
 
     def release(self, n: int = 1, *, wait: bool = True) -> None:
-        """Release `n` permits, each as `Lock.release` does. Raise `NotHolder` if the caller has fewer."""
+        """Release `n` permits, or raise `NotHolder` if the caller holds fewer than that. See `Lock.release`."""
         self._check_count(n)
         with ExitStack() as stack:  # so that a lost permit does not prevent the release of the others
             for _ in range(n):

@@ -1,5 +1,5 @@
 """
-A lock, from `with cluster.lock("x")` to the request and back.
+The client-side implementation of `with cluster.lock("x")`.
 
 Three kinds of objects take part:
 
@@ -147,7 +147,7 @@ class Acquisition(Grant):
         self._users: list[Hold | LockKeeper] = []
         self._token = 0
         self._expires_ms = FOREVER_MS  # the end of the ttl, once that has started
-        self._request = Request(RequestKind.COMMAND, b"")  # the cluster knows the acquisition by this command
+        self._request = Request(RequestKind.COMMAND, b"")  # this command identifies the acquisition
         self._wait: Request | None = None
         self._is_cancelled = False
         self._callbacks: GrantCallbacks | None = None
@@ -167,7 +167,7 @@ class Acquisition(Grant):
     # -- acquiring
 
     def limit_wait(self, limit_ms: int) -> bool:
-        """Wait at most `limit_ms` for the lock, or do not queue if it is 0. Return True if this shortens the wait."""
+        """Limit the wait for the lock to `limit_ms` (0 means no queueing). Return True if the wait became shorter."""
         deadline_ms = self._node.clock() + limit_ms
         if deadline_ms >= self.deadline_ms:
             return False
@@ -176,8 +176,9 @@ class Acquisition(Grant):
 
     def reuse_for(self, request: Acquisition) -> None:
         """
-        Reuse this grant to satisfy `request`. This restarts the ttl, and adopts the request's callbacks if no hold is
-        open.
+        Reuse this grant for a new `request` for the same lock, and restart the ttl if there is one.
+
+        If the application is not currently using the grant, switch to the callbacks of `request`.
         """
         if self.spec.ttl_ms is None:
             self.ensure_held()
@@ -282,7 +283,7 @@ class Acquisition(Grant):
         try:
             yield self._release_request(self._node.request_timeout_ms)
         except SessionExpired:
-            pass  # which has removed it from the queue as well
+            pass  # the expiry has already removed the request from the queue
         except CoordError as error:
             raise self._unconfirmed_withdrawal() from error
         self._state = _State.IDLE
@@ -395,7 +396,11 @@ class Acquisition(Grant):
         self._report(GrantState.LOST, "lost, because it was broken")
 
     def _check_ttl(self, request: Request, ttl_ms: int, now: int) -> int:
-        """Expire the grant if its ttl has run out. Return the time of the next check, or `now` to release (see `Expiry`)."""
+        """
+        Expire the grant if its ttl has run out. This is the callback of the `Expiry` timer.
+
+        Return the time of the next check, or `now` if the timer should release the lock.
+        """
         with self._mutex:
             is_pending = self._state in (_State.REQUESTED, _State.QUEUED)
             has_session = request.view is None or request.view.state < SessionState.LOST
@@ -427,7 +432,7 @@ class Acquisition(Grant):
 
     @property
     def holds(self) -> list[Hold]:
-        """The application's open holds, oldest first."""
+        """The `with` blocks and `acquire()` calls that are currently using this grant, oldest first."""
         return [user for user in self._users.copy() if isinstance(user, Hold)]
 
     def is_used_by(self, user: Hold | LockKeeper) -> bool:
@@ -510,10 +515,7 @@ class Acquisition(Grant):
             self._node.submit(PiggybackedCommand(self._release_command(self._request.sequence), self.session))
 
     def _retire(self) -> None:
-        """
-        Unregister this grant from its session's notifications. This runs at least once for each request that was
-        granted.
-        """
+        """Stop receiving session notifications for this grant. This runs at least once for every granted request."""
         if self._request.view is not None:
             self._request.view.grants.pop(self._request.sequence, None)
 
@@ -522,7 +524,7 @@ class Acquisition(Grant):
 
 
 def release_all_gen(acquisitions: list[Acquisition], timeout_ms: int) -> OpGen[None]:
-    """Release unused acquisitions in parallel, on whichever shards they are. The caller must `abandon` them afterwards."""
+    """Release several locks in parallel. The caller must then `abandon` each one, in case its release failed."""
     requests = [acquisition._release_request(timeout_ms) for acquisition in acquisitions]
     for acquisition, request in zip(acquisitions, requests, strict=True):
         request.to = index_of(acquisition.spec.node)
@@ -557,20 +559,17 @@ def cancel_task(grant: Grant) -> None:
 
 
 class LockKeeper(Protocol):
-    """The interface through which locks use a transaction, which retains the locks used inside it until it has finished."""
+    """A transaction, as seen by a lock. It keeps the locks that are used inside it held until it finishes."""
 
     @property
     def is_open(self) -> bool:
         """True if the transaction can still retain new locks."""
 
     def applies_to(self, node: Node) -> bool:
-        """Return True if the caller is inside this transaction, and it belongs to the cluster object of `node`."""
+        """Return True if the caller is inside this transaction and `node` belongs to the same cluster object."""
 
     def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
-        """
-        Start `hold`, reusing the transaction's existing grant of this lock if it has one and running `acquisition` if
-        not.
-        """
+        """Attach `hold` to the transaction's existing grant of the lock, or run `acquisition` to get a new grant."""
 
     def keep(self, acquisition: Acquisition) -> None:
         """Retain an acquisition until the transaction has finished."""
@@ -582,7 +581,7 @@ _context_holds: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds",
 
 
 def enter_keeper(keeper: LockKeeper) -> None:
-    """Register `keeper` in the current context, so that it retains the locks that are used there while it is open."""
+    """Register the transaction `keeper` in the current context, so that it retains the locks used in that context."""
     _keepers.set((*[other for other in _keepers.get() if other.is_open and other is not keeper], keeper))
 
 
@@ -679,7 +678,7 @@ class Hold:
 
 
 class LockBase:
-    """The logic that `Lock` and `AsyncLock` share: acquiring, and choosing the hold that a release or an exit ends."""
+    """The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holders."""
 
     _is_async = False
     _nests = False  # whether one thread or task can have several holds at once
@@ -725,7 +724,7 @@ class LockBase:
         return threading.current_thread()
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
-        """Return the holds of a thread or task that are open or whose block is still running, newest first."""
+        """Return the holds of `owner` that are unreleased or whose `with` block is still running, newest first."""
         holds = reversed(self._holds.copy())
         return [hold for hold in holds if hold.owner is owner and (hold.is_block or hold.is_open)]
 
@@ -772,10 +771,7 @@ class LockBase:
             self._pending.pop(new, None)
 
     def _explain_gen(self, error: LockTimeout) -> OpGen[None]:
-        """
-        Add the current holder to the message of `error`. This costs a request, so only use it for errors that are
-        raised.
-        """
+        """Add the lock's current holder to the message of `error`. This costs an extra request to the cluster."""
         grants = list(self._node.driver.view.grants.values())
         holds = [hold for grant in grants if isinstance(grant, Acquisition) for hold in grant.holds]
         return inspection.explain_gen(
@@ -783,14 +779,11 @@ class LockBase:
         )
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
-        """Return the caller's existing acquisition if the lock is reentrant and already held by it, or None otherwise."""
+        """Return the acquisition through which `owner` already holds this reentrant lock, or None if there is none."""
         return None
 
     def _vacant_block(self, owner: Owner) -> Hold | None:
-        """
-        Return the caller's running `with` block whose lock was released or lost, if any, so that it can adopt a new
-        grant.
-        """
+        """Find a running `with` block of `owner` whose lock was released or lost, so that `acquire()` can restore it."""
         for hold in self._own_holds(owner):
             if hold.is_block and (not hold.is_open or (hold.acquisition.lost and not self._nests)):
                 return hold
@@ -820,10 +813,10 @@ class LockBase:
 
     def _may_release_for(self, caller: Owner, owner: Owner | None) -> bool:
         """
-        Return True if `caller` may release what `owner` acquired.
+        Return True if the thread or task `caller` may release a lock that `owner` acquired.
 
-        A caller that has used this object itself is more likely to be releasing twice, or after a failed `acquire()`. It may
-        still release for an owner that has finished, such as the task that `asyncio.wait_for(lock.acquire(), 5)` creates.
+        This is refused if `caller` has also tried to acquire this lock object, because the release is then probably a
+        mistake. The exception is an owner that has finished, such as the task of `asyncio.wait_for(lock.acquire(), 5)`.
         """
         if caller not in self._callers or owner is None:
             return True
@@ -929,7 +922,7 @@ class Lock(LockBase):
 
         Raises:
             NoQuorum: The cluster was unreachable until the timeout. Nothing was requested.
-            CommitTimeout, LeadershipLost: The cluster did not answer. If it still grants the lock, that is released again.
+            CommitTimeout, LeadershipLost: The cluster did not answer. A grant that arrives late is released automatically.
             SessionExpired: The session expired, and either the timeout is over or the caller lost another lock with it.
             StaleGrant: The lock was broken as soon as it was granted.
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.

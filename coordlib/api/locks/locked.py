@@ -1,4 +1,4 @@
-"""Locks that serve a single block or call: `cluster.try_lock` and the decorator `@cluster.locked`."""
+"""Locks that are used for a single block or call: `cluster.try_lock` and the `@cluster.locked` decorator."""
 
 from __future__ import annotations
 

@@ -38,10 +38,7 @@ _KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 
 
 class KeyExpiry(NamedTuple):
-    """
-    The expiry rule of a key: after `ttl_ms`, when this process's session expires, or whichever comes first if both are
-    set.
-    """
+    """When a key expires: after `ttl_ms`, with this process's session, or at the earlier of the two if both are set."""
 
     ttl_ms: int | None
     with_session: bool
@@ -86,12 +83,13 @@ class MapReads(Protocol):
 
 class MapBackend(MapReads, Protocol):
     """
-    The interface to a map of encoded keys and values. Writes return their revision, or 0 if they have only been
-    buffered.
+    The interface to a map of encoded keys and values.
+
+    Writes return their revision, or 0 if they have only been buffered.
     """
 
     def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
-        """Return the values that writing to `keys` would replace. They are never read from a local copy."""
+        """Return the current values of `keys` in preparation for a write, bypassing any local copy of the map."""
 
     def put_gen(
         self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
@@ -128,8 +126,9 @@ class MapBackend(MapReads, Protocol):
         self, key: bytes, expected: bytes | None, new: bytes | None, guard: EncodedGuard, ttl_ms: int | None
     ) -> OpGen[bool]:
         """
-        Set `key` to `new` and return True if its value is `expected`. In either argument, None stands for a missing
-        key.
+        Set `key` to `new` if its current value is `expected`, and return True on success.
+
+        In both `expected` and `new`, None stands for a missing key.
         """
 
     def add_gen(self, key: bytes, amount: int, guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]:
@@ -272,13 +271,13 @@ class LocalMap(ReplicatedMap):
     @property
     def fresh_ms(self) -> int | None:
         """
-        The time at which the local copy was last known to be up to date (see `Node.fresh_ms`), or None before the first
-        query.
+        The time at which the local copy was last known to be up to date, or None before the first query.
+
+        See `Node.fresh_ms`.
         """
         fresh_ms = self.node.fresh_ms
-        if (
-            fresh_ms is None and self.maps is not None and self.maps is self.node.maps
-        ):  # not after a fork or a restart
+        # After a fork or a restart, the node has a new copy, to which `_asked_ms` does not apply.
+        if fresh_ms is None and self.maps is not None and self.maps is self.node.maps:
             return self._asked_ms
         return fresh_ms
 
@@ -327,8 +326,9 @@ def reach_gen(node: Node, name: bytes, revision: int) -> OpGen[None]:
 
 def reach_writes_gen(node: Node, names: Iterable[bytes], revision: int) -> OpGen[None]:
     """
-    Make this process's writes at `revision` visible to its sequential reads, waiting if it has a copy of any of the
-    maps.
+    Ensure that this process's sequential maps reflect its own write at `revision`.
+
+    If the process has a local copy of any of the maps in `names`, wait for that copy to catch up.
 
     Raises:
         CommitTimeout: The copy did not catch up within the request timeout.
@@ -379,8 +379,9 @@ class PastMapReads:
 
 class TransactionMap:
     """
-    The map backend used inside a transaction. It reads at the transaction's revision and buffers writes until the
-    commit.
+    The map backend used inside a transaction.
+
+    It reads at the transaction's revision and buffers writes until the commit.
     """
 
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:

@@ -104,7 +104,11 @@ class BatchResult(NamedTuple):
 
 
 class _Step(NamedTuple):
-    """An encoded condition or write. If it carries a value for a map with a `value_type`, `typed` is that map."""
+    """
+    An encoded condition or write in a batch.
+
+    `typed` is the step's map if the value must be reconciled with the stored value because of the map's `value_type`.
+    """
 
     part: commands.Part
     typed: Map | AsyncMap | None = None
@@ -137,8 +141,9 @@ class _BatchBase:
 
     def then(self, *writes: Put | Delete) -> Self:
         """
-        Return a batch that also applies `writes` if all the conditions hold. If a key is written twice, the last write
-        wins.
+        Return a batch that also applies `writes` if all the conditions hold.
+
+        If a key is written twice, the last write wins.
 
         Raises:
             UsageError: A map belongs to a different cluster object, or a key or value cannot be stored.
@@ -186,7 +191,11 @@ class _BatchBase:
         raise UsageError(f"a write must be a Put or a Delete; got {item!r}")
 
     def _stored_gen(self) -> OpGen[_Stored]:
-        """Read each stored value of a typed map once, so that a condition and a write on the same key use the same value."""
+        """
+        Fetch the current values of the keys that this batch compares or writes in maps with a `value_type`.
+
+        Each key is read only once, so that a condition and a write on the same key see the same value.
+        """
         wanted: dict[bytes, dict[bytes, None]] = {}
         for (_, name, key, *_), typed in (*self._conditions, *self._then, *self._otherwise):
             if typed is not None:
@@ -224,8 +233,10 @@ class _BatchBase:
 
 def _as_stored(condition: _Step, stored: _Stored) -> commands.Part:
     """
-    Return the condition to send, using the stored bytes if they are another class version's encoding of the expected
-    value.
+    Return the encoded form of a batch condition, adjusted for the value that is currently stored.
+
+    The cluster compares bytes, but different versions of a class may encode equal values differently. If the stored
+    value equals the expected value, the condition therefore uses the stored bytes.
     """
     if condition.typed is None:
         return condition.part
@@ -278,8 +289,9 @@ class Batch(_BatchBase):
 
 class AsyncBatch(_BatchBase):
     """
-    The asyncio version of `Batch`. A cancelled commit may still take effect, just like a commit that raised
-    CommitTimeout.
+    The asyncio version of `Batch`.
+
+    A cancelled commit may still take effect, just like a commit that raised CommitTimeout.
 
     .. versionadded:: 0.1
     """

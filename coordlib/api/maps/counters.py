@@ -54,8 +54,9 @@ class ReplicatedCounter:
 
 class TransactionCounter:
     """
-    The counter backend used inside a transaction. It reads at the transaction's revision and buffers writes until the
-    commit.
+    The counter backend used inside a transaction.
+
+    It reads at the transaction's revision and buffers writes until the commit.
     """
 
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
@@ -145,7 +146,7 @@ class Counter(_CounterBase):
     """
 
     def value(self) -> int:
-        """Return the current value. Inside a transaction, return the value at its revision, including its own changes."""
+        """Return the current value. Inside a transaction, this is the snapshot value plus the transaction's own changes."""
         return self._node.run(self._value_gen())
 
     def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
@@ -171,8 +172,9 @@ class Counter(_CounterBase):
 
 class AsyncCounter(_CounterBase):
     """
-    The asyncio version of `Counter`. A cancelled change may still take effect, just like a change that raised
-    CommitTimeout.
+    The asyncio version of `Counter`.
+
+    A cancelled change may still take effect, just like a change that raised CommitTimeout.
 
     .. versionadded:: 0.1
     """

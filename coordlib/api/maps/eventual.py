@@ -62,8 +62,9 @@ FIRST_READ_MS: Final = 1000
 
 def _replica_of(node: Node) -> Replica:
     """
-    Return the node's replica. Raise if the node is closed or has failed, because its replica no longer exchanges
-    changes.
+    Return the node's local replica of the eventual maps.
+
+    Raise an error if the node is closed or has failed, because the replica is then no longer synchronised.
     """
     driver = node.driver
     if driver.fatal is not None:
@@ -94,8 +95,9 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _open(self) -> tuple[Replica, Contents]:
         """
-        Return this process's replica and the contents of this map. On first use, wait for a member to send the
-        contents.
+        Return this process's replica and the contents of this map.
+
+        On first use, wait for a member to send the contents.
 
         Raises:
             UsageError: A transaction is active, or the map already exists with a different strategy.
@@ -157,8 +159,9 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def ttl(self, key: K) -> float | None:
         """
-        Return the seconds until `key` expires in this process, or None if it has no ttl. Raise `KeyMissing` if it is
-        absent.
+        Return the number of seconds until `key` expires in this process, or None if it has no ttl.
+
+        Raise `KeyMissing` if the key does not exist.
         """
         replica, contents = self._open()
         state = contents.live(encode_key(key))
@@ -353,8 +356,9 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _wait_gen(self, written: int, deadline_ms: int) -> OpGen[None]:
         """
-        Wait until the writes up to sequence number `written` are durable and, on a client, all open maps have been
-        loaded.
+        Wait until this process's writes up to sequence number `written` are durable.
+
+        On a client, also wait until all open eventual maps have been loaded.
         """
         yield Request(RequestKind.FLUSH, b"", deadline_ms, sequence=written)
 
@@ -389,8 +393,9 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
 
     def resume(self) -> None:
         """
-        Resume the callbacks. If the replica has been replaced, it starts empty, so the callback receives every key
-        again.
+        Resume delivering changes to the callback.
+
+        After a fork or a restart, the local replica is loaded from scratch, so the callback receives every key again.
         """
         replica = self._node.driver.replica
         if replica is not self._replica:
@@ -488,8 +493,9 @@ class EventualMap(_EventualMapBase[K, V]):
 
     def flush(self, *, timeout: float | None = -1) -> None:
         """
-        Wait until all writes to eventual maps made through this cluster object are stored on a member's disk or in
-        etcd.
+        Wait until all writes to eventual maps made through this cluster object are durable.
+
+        A write is durable once it is stored on a member's disk or in etcd.
 
         Flush before you call `close()`, which drops any writes that it cannot deliver. If you restart the cluster
         object afterwards, `flush()` succeeds even though those writes have been lost.

@@ -118,8 +118,9 @@ def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[
 
 class Version(NamedTuple, Generic[V]):
     """
-    One entry in the history of a key: the value that was set at `revision`, or `coordlib.ABSENT` if the key was
-    removed.
+    One entry in the history of a key.
+
+    `value` is the value that was set at `revision`, or `coordlib.ABSENT` if the key was removed.
 
     `time` comes from the cluster's clock (see `Change`). It is None if the value predates the map's retained history.
     """
@@ -481,8 +482,9 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """
-        Return the past and present values of `key`, newest first, as far back as the map retains them (see
-        `keep_history`).
+        Return the past and present values of `key`, newest first.
+
+        The result goes back as far as the map's retained history (see `keep_history`).
 
         ::
 
@@ -512,8 +514,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
     def keep_history(self, *, changes: int | None = None, seconds: float | None = None) -> None:
         """
-        Set how many changes of this map are retained, and for how long. Call it without arguments to restore the
-        defaults.
+        Set how many changes of this map are retained, and for how long. Pass no arguments to restore the defaults.
 
         The setting is stored in the cluster, so it applies to every process. It remains in effect when the map becomes
         empty.

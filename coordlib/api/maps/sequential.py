@@ -74,8 +74,9 @@ class _SequentialBase(_MapBase[K, V]):
 
     def _peek(self, key: Any) -> Any:
         """
-        Return the value of `key` from the local copy, `_ABSENT` if it is missing, or `_ASK` if the node thread must be
-        queried.
+        Return the value of `key` from the local copy of the map, without blocking.
+
+        Return `_ABSENT` if the key is missing, or `_ASK` if the caller must fall back to a regular read.
         """
         local = self._local
         maps = local.maps
@@ -125,8 +126,7 @@ class _SequentialBase(_MapBase[K, V]):
 
     def age(self) -> float | None:
         """
-        Return an upper bound, in seconds, on how stale the local copy is, or None if this process has not read anything
-        yet.
+        Return the maximum staleness of the local copy in seconds, or None before this process's first read.
 
         Reads reflect everything that was committed at least that long ago. While the cluster has a leader, the age is
         at most about a quarter of `session_ttl`. Without a leader the age keeps growing, but reads still succeed. This
@@ -178,8 +178,9 @@ class SequentialMap(_SequentialBase[K, V], Map[K, V]):
         revision: int | None = None,
     ) -> V | DefaultOrNone:
         """
-        Return the local value of `key`, or `default` if it is missing. With `revision`, query the cluster as `Map.get`
-        does.
+        Return the local value of `key`, or `default` if it is missing.
+
+        With `revision`, query the cluster as `Map.get` does.
         """
         value = self._peek(key) if revision is None else _ASK
         if value is _ASK:
@@ -206,8 +207,9 @@ class AsyncSequentialMap(_SequentialBase[K, V], AsyncMap[K, V]):
         revision: int | None = None,
     ) -> V | DefaultOrNone:
         """
-        Return the local value of `key`, or `default` if it is missing. With `revision`, query the cluster as `Map.get`
-        does.
+        Return the local value of `key`, or `default` if it is missing.
+
+        With `revision`, query the cluster as `Map.get` does.
         """
         value = self._peek(key) if revision is None else _ASK
         if value is _ASK:

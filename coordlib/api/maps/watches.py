@@ -212,8 +212,9 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     @property
     def revision(self) -> Revision:
         """
-        The revision up to which all changes have been delivered. Pass it as `since` to resume later or in another
-        process.
+        The revision up to which all changes have been delivered.
+
+        Pass it as `since` to resume later or in another process.
 
         It advances even while the watched keys do not change. Do not use the revision of the last change instead,
         because further changes may share that revision.
@@ -309,8 +310,9 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _reload_gen(self) -> OpGen[None]:
         """
-        Queue the map's current state as synthetic changes, without timestamps, to replace changes that the history has
-        dropped.
+        Reload the watched keys after the watch has missed changes that are no longer in the map's history.
+
+        The current values are queued as synthetic changes without timestamps.
         """
         feed, (start, stop) = self._feed, self._feed.span
         before = yield from revision_gen(self._node)

@@ -146,8 +146,9 @@ class _BarrierBase:
 
     def _follow_gen(self, cache: WatchCache, party: str, until_ms: int) -> OpGen[int | None]:
         """
-        Watch the barrier's keys until this party passes, and return its index, or None if it was removed without
-        passing.
+        Watch the barrier until `party` passes, and return the party's index.
+
+        Return None if the party was removed from the barrier without passing.
         """
         node, prefix = self._node, self._prefix
         give_up_ms = until_ms + node.request_timeout_ms
@@ -200,8 +201,7 @@ class _BarrierBase:
         yield from self._prefix.write_gen({_BROKEN: _MARK})
 
     def _reset_gen(self) -> OpGen[None]:
-        # Remove the parties together with the marker. They have already seen the barrier break and must no longer
-        # count.
+        # Remove the parties along with the marker. They have seen the barrier break, so they no longer count.
         prefix = self._prefix
         while True:
             revision, items = yield from prefix.read_gen()
@@ -378,8 +378,7 @@ class Latch(_LatchBase):
 
     def wait(self, timeout: float | None = None) -> bool:
         """
-        Block until the latch opens and return True, or return False if it was not seen to open within `timeout`
-        seconds.
+        Block until the latch opens and return True, or return False if `timeout` seconds pass first.
 
         Raises:
             NoQuorum: The cluster did not respond at all before the timeout.

@@ -75,8 +75,8 @@ class _Campaign(Acquisition):
     """
     An acquisition of an election's lock that also announces the new leader.
 
-    The acquisition only succeeds once the announcement has been written, and retracts it when the grant is released or
-    lost.
+    The acquisition only succeeds once the announcement has been written. The announcement is removed when the
+    grant is released or lost.
     """
 
     def __init__(
@@ -153,10 +153,7 @@ class _ElectionBase(Generic[L]):
 
     @property
     def grant(self) -> Grant | None:
-        """
-        The grant of this candidate if it is the leader, or None otherwise. This is determined locally, without a
-        request.
-        """
+        """This candidate's grant if it is the leader, or None otherwise. Reading it does not contact the cluster."""
         return self._leadership
 
     @property
@@ -187,7 +184,7 @@ class _ElectionBase(Generic[L]):
         self._candidate.payload = payload
 
     def _holds(self) -> list[Hold]:
-        """Return the holds that `resign` must release, regardless of which thread or task won the election."""
+        """Return this candidate's holds on the election's lock, in any thread or task. `resign` releases them all."""
         latest = self._candidate.latest
         return [] if latest is None else [hold for hold in latest.holds if hold.lock is self._lock]
 
@@ -271,10 +268,7 @@ class Election(_ElectionBase[Lock]):
         return self._node.run(self._leader_gen())
 
     def watch(self) -> Observer[Leader | None]:
-        """
-        Return an iterator that yields the current leader, and then yields again whenever the leader or its payload
-        changes.
-        """
+        """Return an iterator that yields the current leader, and then every change of the leader or its payload."""
         return Observer(self._node, self._prefix, _leader_of)
 
 
@@ -387,7 +381,11 @@ class LeaderOnly:
 
 @contextmanager
 def _holding(grant: Acquisition) -> Iterator[None]:
-    """Hold the grant during a call, so that its transactions check the grant and a resignation waits for it."""
+    """
+    Keep the leader's grant held while a `@leader_only` function runs.
+
+    The function's transactions then check the grant at commit, and a resignation only takes effect after it returns.
+    """
     hold = Hold(None, None, grant, is_block=True)
     try:
         hold.begin(grant)

@@ -67,8 +67,7 @@ class Roster(Mapping[str, Any]):
 
     def share(self, keys: Iterable[Key]) -> dict[str, list[Key]]:
         """
-        Distribute a fixed set of keys, such as partitions, evenly among the members, and return the keys of each
-        member.
+        Distribute a fixed set of keys, such as partitions, evenly among the members. Return each member's keys.
 
         The sizes of the shares differ by at most one. A key goes to its `owner` unless that member's share is full, so
         the two methods can disagree and should not be mixed for the same keys.
@@ -87,7 +86,7 @@ class Roster(Mapping[str, Any]):
 
 
 def _score(key: bytes, member: str) -> bytes:
-    # Wire: processes of all versions must compute the same scores.
+    # Processes of all versions must compute the same scores, so this formula must not change.
     return blake2b(member.encode() + b"\0" + key, digest_size=8).digest()
 
 
@@ -271,8 +270,9 @@ class Group(_GroupBase):
 
     def remove(self, member: str) -> bool:
         """
-        Remove a member that is known to be dead without waiting for its `session_ttl`, and return True if it was in the
-        group.
+        Remove a member that is known to be dead, without waiting for its `session_ttl`.
+
+        Return True if the member was in the group.
 
         If the member is in fact alive, it is not notified, and it reappears with its next join or session.
         """

@@ -45,7 +45,11 @@ Items = dict[str, bytes]
 
 
 def unique_name() -> str:
-    """Return a random, globally unique name. Operations must be deterministic, so their callers generate names for them."""
+    """
+    Return a random, globally unique name.
+
+    Operation generators must be deterministic, so call this outside of them and pass the name in.
+    """
     return os.urandom(12).hex()
 
 
@@ -53,7 +57,8 @@ class KeyPrefix:
     """
     The range of map keys that stores the state of one recipe object, such as the group "workers".
 
-    Disk: the map is "coordlib.<kind>", and a key is "<length of the name>:<name>/<item>".
+    The map is named "coordlib.<kind>", and each key has the form "<length of the name>:<name>/<item>". These names are
+    stored on disk, so they must not change.
     """
 
     def __init__(self, node: Node, kind: str, name: str) -> None:
@@ -91,10 +96,7 @@ class KeyPrefix:
         return revision, {self.item_of(key): record[VALUE_AT:] for record, key in records}
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
-        """
-        Apply `changes` atomically if all `conditions` hold, and return True if they did. A value of None deletes the
-        item.
-        """
+        """Apply `changes` atomically if all `conditions` hold, and return True on success. A None value deletes an item."""
         writes = [
             Maps.delete_key.part(*self.place(item))
             if value is None
@@ -110,8 +112,9 @@ class KeyPrefix:
 
 class EphemeralKey:
     """
-    A key that exists until it is withdrawn or the session of this process expires. Its name or its value must be
-    unique.
+    A key that exists until it is withdrawn or the session of this process expires.
+
+    Its name or its value must be unique.
 
     Invariant: once the key has been withdrawn it never reappears, even if the request that writes it arrives later.
     """
@@ -141,9 +144,13 @@ class EphemeralKey:
 
 
 def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes:
-    """Return a command that removes a key if it has `value`, and otherwise cancels the request that would write it."""
-    # A release makes the cluster reject the named request if it arrives later. This works even though no lock is
-    # involved.
+    """
+    Return a command that undoes a write whose outcome may be unknown.
+
+    If the key at `place` has `value`, the command deletes it. Otherwise, the command makes the cluster reject the
+    original request, identified by `sequence`, in case it arrives later.
+    """
+    # A lock release makes the cluster reject the named request if it arrives later, even if no lock is involved.
     refuse = Locks.give_back.part(place[0], sequence)
     is_written, remove = Maps.key_equals.part(*place, value), Maps.delete_key.part(*place)
     return Transactions.decide.encode(b"", conditions=[is_written], writes=[remove], otherwise=[refuse])
@@ -170,8 +177,9 @@ class WatchCache:
 
     def step_gen(self, until_ms: int = FOREVER_MS) -> OpGen[dict[str, bytes | None]]:
         """
-        Apply the next revision that changes a key, and return its changes. Return an empty dict after about a second
-        without any.
+        Wait for the next revision that changes a cached key, apply its changes to the cache, and return them.
+
+        Return an empty dict if nothing changes for about a second.
 
         Raises:
             RevisionCompacted: The cluster has already discarded the next changes.

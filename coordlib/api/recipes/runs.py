@@ -4,8 +4,7 @@ The mechanism by which the scheduler adapters share runs between processes. See 
 A map stores a record of the last run of each job. A process claims a run by replacing that record with compare-and-set,
 and restores the old record if it then fails to deliver the run. This module is independent of any particular scheduler.
 
-Invariant: no run is claimed before it is due according to the cluster's date. The application's wall clock plays no
-part.
+Invariant: no run is claimed before it is due by the cluster's clock. The local wall clock is irrelevant.
 """
 
 from __future__ import annotations
@@ -41,14 +40,15 @@ RETRY_SECONDS: Final = 1.0
 OUTAGES: Final = (NoQuorum, Overloaded, SessionExpired, IndeterminateError)
 """Temporary errors that indicate a problem with the cluster rather than with a particular job."""
 AHEAD_MAX: Final = timedelta(minutes=1)
-"""If the date steps back by up to this amount, jobs wait for it to catch up. A larger step resets their schedules."""
+"""The largest backward step of the cluster's clock that jobs wait out. A larger step resets their schedules."""
 
 
 class RunRecord(NamedTuple):
     """
     The time of a job's last run or, if it has not run yet, the time from which its first run is calculated.
 
-    Disk: the text "<time in ISO 8601> <unique id> <note>". Only the time is required.
+    The record is stored on disk as the text "<time in ISO 8601> <unique id> <note>", so this format must not change.
+    Only the time is required.
     """
 
     time: datetime
@@ -91,14 +91,15 @@ class Runs:
         self._undelivered: list[_Claim] = []
 
     def now(self) -> datetime:
-        """Return the cluster's current date, extrapolated from the last `read` with the monotonic clock."""
+        """Return the cluster's current date and time, extrapolated from the last `read` with the monotonic clock."""
         return datetime.fromtimestamp(time.monotonic() + self._offset_seconds, UTC)
 
     def read(self, jobs: Iterable[str] | None = None) -> dict[str, RunRecord]:
         """
         Return the run records of `jobs`, or of all jobs if it is None.
 
-        This also gives back undelivered runs, and deletes records that are dated too far in the future.
+        This also undoes this process's failed claims (see `give_back`), and deletes records that are dated
+        too far in the future.
 
         Raises:
             ConfigError: The map contains values that are not run records.
@@ -146,8 +147,9 @@ class Runs:
         self, job: str, old: RunRecord | None, new: RunRecord | None, ttl: float | None = None
     ) -> bool:
         """
-        Replace the record of `job` with `new` if it is still `old`, and return True on success. None stands for no
-        record.
+        Replace the run record of `job` with `new` if it is still `old`, and return True on success.
+
+        In both `old` and `new`, None stands for a missing record.
         """
         stored = [None if record is None else record.stored for record in (old, new)]
         ttl_ms = None if new is None else encode_ttl(self._node, ttl)
@@ -190,7 +192,7 @@ class Runs:
         return True
 
     def give_back(self) -> None:
-        """Undo the claims that this process made for runs that it then failed to deliver."""
+        """Release the scheduled runs that this process claimed but failed to start, so that they can be claimed again."""
         for claim in self._undelivered.copy():
             present = self._fetch([claim.job]).get(claim.job)
             if present == claim.new:

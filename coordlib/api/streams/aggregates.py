@@ -187,8 +187,9 @@ def _fits_in_one_append(events: list[NewEvent]) -> bool:
 
 def _copy(aggregate: A) -> A:
     """
-    Return a deep copy of `aggregate`. Lists and dicts of immutable items are copied directly, because `deepcopy` is
-    slow.
+    Return a deep copy of `aggregate`.
+
+    Lists and dicts of immutable items are copied directly, because `deepcopy` is slow.
     """
     copies = {
         id(part): part.copy()
@@ -232,10 +233,7 @@ class _AggregatesBase(Generic[A]):
         return stream_shard(self._node, self._stream(id))
 
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
-        """
-        Load an aggregate by reading its stream backwards to a snapshot or cached state, and then applying the later
-        events.
-        """
+        """Load an aggregate from its latest snapshot or cached state, and apply the events that came after that."""
         stream, cached = self._stream(id), self._cache.get(id)
         events: list[RecordedEvent] = []  # newest first
         revision = 0
@@ -264,8 +262,9 @@ class _AggregatesBase(Generic[A]):
 
     def _build(self, id: str, state: _State | None, events: list[RecordedEvent], refusal: str) -> A:
         """
-        Build an aggregate by applying `events` (listed newest first) to `state`, or to a new instance if `state` is
-        None.
+        Build an aggregate by applying `events`, which are listed newest first, to `state`.
+
+        If `state` is None, start from a new instance.
         """
         aggregate: A = state.aggregate if state else self._kind()
         aggregate.id = id
@@ -405,10 +404,7 @@ class AsyncAggregates(_AggregatesBase[A]):
 
     @asynccontextmanager
     async def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
-        """
-        Load an aggregate for an `async with` block, and append the events that the block records. See
-        `Aggregates.edit`.
-        """
+        """Load an aggregate for an `async with` block, and append the events that it records. See `Aggregates.edit`."""
         aggregate = await self._shard(id).arun(self._load_gen(id))
         yield aggregate
         await self._shard(id).arun(self._save_gen(aggregate, metadata))

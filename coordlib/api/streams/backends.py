@@ -102,7 +102,9 @@ class ReplicatedStreams:
         self, stream: str, expected: int, events: list[EventFields], digest: int
     ) -> OpGen[tuple[int, int] | None]:
         """
-        Return the version and position at which an earlier attempt of this append ended, or None if none is found.
+        Check whether an earlier attempt of this append succeeded.
+
+        Return the version and position of its last event if it did, or None if no such attempt is found.
 
         If the cluster no longer remembers the id, the events are looked up at the expected version.
         """
@@ -156,8 +158,10 @@ class ReplicatedStreams:
 
     def counts_gen(self, position: int) -> OpGen[tuple[int, int]]:
         """
-        Return `position` and the newest event's position with the gaps left by restores removed, so they can be
-        subtracted.
+        Convert `position` and the position of the newest event to event counts, and return both.
+
+        Restoring a backup leaves gaps in the positions. The counts exclude those gaps, so their difference is the
+        number of events after `position`.
         """
         newest = 0
         spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
@@ -216,7 +220,8 @@ class TransactionStreams(ReplicatedStreams):
         """
         Buffer an append and return its version and position.
 
-        The position is 0 because it is not known until the commit. So is the version if `expected` is ANY.
+        The returned position is 0, because it is not known until the commit. If `expected` is ANY, the
+        returned version is also 0.
         """
         name, id, last = encode_name(stream, "stream"), events[0][0], events[-1][0]
         question, receipt = _question(name), Streams.receipt.part(name, id)
@@ -327,7 +332,11 @@ def _pack(
 
 
 def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
-    """Decode an event returned by the shard `index`. The other shards' parts of its position are taken from `others`."""
+    """
+    Decode a stored event from shard `index`.
+
+    A position has one component per shard. `others` supplies the components for all the other shards.
+    """
     event = _recorded(fields_of(stored))
     return event._replace(position=with_part(others, index, event.position)) if index or others else event
 

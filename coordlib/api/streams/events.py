@@ -234,7 +234,7 @@ class EventMethod(Generic[P]):
 
     @cached_property
     def _is_whole(self) -> bool:
-        """True if the method's only parameter is an instance of a declared event class, and so is itself the event."""
+        """True if the method takes the whole event as a single argument, instead of one argument per field."""
         kinds = [kind for _, kind, _ in self._fields]
         return len(kinds) == 1 and isinstance(kinds[0], type) and _MARK in vars(kinds[0])
 

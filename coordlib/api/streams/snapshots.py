@@ -5,9 +5,9 @@ The fields are stored like a map value (see `value_types`). Decoding only guaran
 could distinguish between equal states. A snapshot therefore also records the key order of each dict, and no snapshot is
 taken of a state that would still be restored differently.
 
-Disk: a snapshot is a dict. "class" is a hash of the structure of the class, and "state" is the encoded value. "orders"
-has one list for each dict in the state, in the order of `_walk`, which gives the index of each key after decoding. The
-list is empty if the keys are already in order.
+A snapshot is stored on disk as a dict, whose format must not change. "class" is a hash of the structure of the class,
+and "state" is the encoded value. "orders" has one list for each dict in the state, in the order of `_walk`. Each list
+gives the index of each key after decoding, or is empty if the keys are already in order.
 """
 
 from __future__ import annotations
@@ -84,8 +84,9 @@ class Snapshots:
 
 def _walk(value: Any, place: str = "the state") -> Iterator[tuple[str, Any]]:
     """
-    Yield (field name, object) for `value` and everything nested in it. The caller may reorder a dict when it is
-    yielded.
+    Yield (field name, object) for `value` and everything nested in it.
+
+    The caller may reorder a dict when it is yielded.
     """
     yield place, value
     if isinstance(value, dict):

@@ -110,8 +110,9 @@ class Event:
     @property
     def position(self) -> int:
         """
-        The event's position among the events of all streams. With shards, it can exceed 64 bits
-        (docs/operate/shards.md).
+        The event's position among the events of all streams.
+
+        In a sharded cluster, the position can exceed 64 bits. See docs/operate/shards.md.
         """
         return self._recorded.position
 
@@ -258,10 +259,7 @@ class _ReadingOne(_Reading):
 
 
 class ReadingAll(_Reading):
-    """
-    A paginated read of all streams or of one category. It reads one shard at a time, with positions in that shard as
-    bounds.
-    """
+    """A paginated read of the events of all streams or of one category, which visits one shard at a time."""
 
     def __init__(self, node: Node, category: str | None, *how: Any) -> None:
         super().__init__(*how)
@@ -417,8 +415,8 @@ class Stream(_StreamBase):
         unless you pass `expected`.
 
         Args:
-            events: Instances of classes such as dataclasses, or (type name, dict) pairs such as `("Paid", {"amount":
-                7})`.
+            events: Instances of classes such as dataclasses, or pairs of a type name and a dict of the event's fields,
+                such as `("Paid", {"amount": 7})`.
             expected: The version that the stream must have, which is normally that of the last event you read. Use
                 NO_STREAM to require a stream without events, EXISTS to require at least one event, or ANY to skip the
                 check.
@@ -462,8 +460,9 @@ class Stream(_StreamBase):
 
     def version(self) -> int:
         """
-        Return the version of the last event, even if it has been dropped, or 0 if the stream does not exist or is
-        deleted.
+        Return the version of the stream's last event, or 0 if the stream does not exist or has been deleted.
+
+        The version stays the same when the retention policy drops that event.
         """
         return self._node.run(self._version_gen())
 
@@ -483,8 +482,9 @@ class Stream(_StreamBase):
 
 class AsyncStream(_StreamBase):
     """
-    The asyncio version of `Stream`. A cancelled `append` may still take effect, just like one that raised
-    CommitTimeout.
+    The asyncio version of `Stream`.
+
+    A cancelled `append` may still take effect, just like one that raised CommitTimeout.
 
     .. versionadded:: 0.1
     """

@@ -58,8 +58,9 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     @property
     def position(self) -> int:
         """
-        The position up to which all events have been delivered. Pass it as `after` to resume later or in another
-        process.
+        The position up to which all events have been delivered.
+
+        Pass it as `after` to resume later or in another process.
 
         It also advances past events that the subscription filters out.
         """

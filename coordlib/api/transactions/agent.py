@@ -7,7 +7,8 @@ itself is in `coordlib.txn.recovery`:
 
 * A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
 * A *sweep* finds branches that the log still waits for although they have finished, or their callee has died.
-* The log *forgets* a finished branch when it is told to. Until then, the locks of that branch do not pass on.
+* A *forget* command removes a finished branch from the log's records. Until then, the branch's locks cannot
+  be granted to another holder.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ FORGET_BATCH_MAX: Final = 512
 FORGET_EVERY_MS: Final = 500
 
 UNFINISHED_MAX: Final = 10_000
-"""The number of transactions that may wait to be finished. Searches find the others later."""
+"""The maximum number of transactions queued for finishing. Any others are left to the periodic recovery searches."""
 
 HELPERS: Final = 8
 FINISHERS: Final = 8
@@ -78,8 +79,9 @@ def _log_failure(error: BaseException) -> None:
 
 class _FinishedBranches:
     """
-    A queue of finished branches that the log can forget. They are sent in batches, because a command costs as much as a
-    decision.
+    A queue of finished transaction branches whose records can be removed from the replicated state.
+
+    The removals are sent in batches, because each command costs as much as a commit decision.
 
     If this process dies or cannot send a batch, the sweeps of other processes find those branches.
     """
@@ -93,7 +95,7 @@ class _FinishedBranches:
         self._due_ms = 0
 
     def add(self, branches: Sequence[tuple[bytes, bytes]]) -> bool:
-        """Queue branches, and return True if it is time to `flush`."""
+        """Queue finished branches for removal. Return True if the caller should now call `flush`."""
         with self._lock:
             self.pending += branches
             return len(self.pending) >= FORGET_BATCH_MAX or self._node.clock() >= self._due_ms
@@ -131,7 +133,7 @@ class _FinishedBranches:
 
 
 class _SearchState:
-    """The schedule and the latest result of the recovery searches in one resource."""
+    """The next due time and the latest result of the periodic search for prepared branches in one resource."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()  # so that an older search cannot overwrite the result of a newer one
@@ -142,8 +144,9 @@ class _SearchState:
 
 class RecoveryAgent:
     """
-    The thread-safe background agent that finishes and recovers transactions. It implements
-    `coordlib.txn.recovery.Recovery`.
+    The background agent that finishes interrupted commits and recovers the transactions of dead processes.
+
+    It is thread-safe, and implements `coordlib.txn.recovery.Recovery`.
 
     Attributes:
         resources: The registered resources, by name.
@@ -298,7 +301,7 @@ class RecoveryAgent:
         self._wake.put(None)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Stop the agent. Other processes with the same resources finish what remains."""
+        """Stop the agent. Any unfinished transactions are left to other processes that have the same resources."""
         deadline_ms = self.clock() + round(timeout_seconds * 1000)
         with self._lock:
             self._is_closed = True
@@ -351,7 +354,11 @@ class RecoveryAgent:
     # -- searches and sweeps
 
     def sweep(self) -> None:
-        """Remove finished branches from the log's records, if they were already pending at the previous sweep."""
+        """
+        Clean up the records of transaction branches that have finished but are still listed as pending.
+
+        Only branches that were already pending during the previous sweep are checked.
+        """
         self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
 
     def recover(self) -> None:
@@ -391,7 +398,7 @@ class RecoveryAgent:
 
 
 def _log_search(resource: Resource, search: _SearchState, error: str) -> None:
-    """Log the result of a search if it differs from the previous one."""
+    """Log a failed recovery search of `resource`, or the first success after a failure. Skip repeated errors."""
     if error == search.error:
         return
     search.error, extra = error, {"event": "transaction.search"}

@@ -110,12 +110,12 @@ class HttpCallee(_Callee):
         self._loop = loop
         self._driver = sender(node)
         self._coordinator = node.component(Coordinator)
-        self._failure = ""  # why the request has failed; it may still vote read-only if it wrote nothing
+        self._failure = ""  # why the request failed; it can still vote read-only if it wrote nothing
         self._is_voting = False
         branches.add(branch)
 
     def fail(self, why: BaseException | str) -> None:
-        """Record that the request has failed, so that it votes no if it has written anything. See `Transaction.fail`."""
+        """Mark the request as failed. If it has written anything, it will vote to abort. See `Transaction.fail`."""
         if isinstance(why, BaseException):
             self._branch.has_conflict |= self._coordinator.is_conflict(why)
             why = f"{type(why).__name__}: {text_of_error(why)}"

@@ -1,4 +1,4 @@
-"""The component that all transactions of one cluster object share in a process."""
+"""The per-process coordinator that is shared by all transactions of a cluster object."""
 
 from __future__ import annotations
 
@@ -35,10 +35,7 @@ class Coordinator:
         self._naming = threading.RLock()
 
     def ensure_gtid_gen(self, scope: Scope) -> OpGen[None]:
-        """
-        Assign a global id to the transaction if it does not have one yet. Participants need the id to query the
-        outcome.
-        """
+        """Assign the transaction a global id if it has none yet. Participants use the id to look up the outcome."""
         scope.check_active()
         work = scope.work
         if work.gtid:

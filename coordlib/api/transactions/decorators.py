@@ -40,8 +40,7 @@ _NOT_RUN_AGAIN: Final = (
 
 class Transactional:
     """
-    The decorator that `Cluster.transactional` returns, which runs a function in a transaction and retries it after a
-    conflict.
+    The decorator behind `Cluster.transactional`, which runs a function in a transaction and retries on conflict.
 
     Args:
         retries: The maximum number of retries. None retries until the timeout, or not at all if an ORM takes part.
@@ -106,7 +105,8 @@ class _Call:
     """
     The state of one call of a `@transactional` function, across all its retries.
 
-    See `coordlib.api.core.turns` for how conflicting calls take turns, and for the subjects that they queue on.
+    Conflicting calls queue up and retry one at a time. The thing that they conflict over, such as a map key, is called
+    a subject, and the right to run next is called a turn. See `coordlib.api.core.turns`.
 
     Args:
         subject: The subject to queue on when the cause of a conflict is unknown, as with a conflict in a database.
@@ -193,7 +193,7 @@ class _Call:
         return sender(self._node, lambda: shard)
 
     def wait_gen(self) -> OpGen[None]:
-        """Wait for this call's turn to retry. Raise the last conflict if the timeout expires first."""
+        """Wait until the function may be retried. Raise the last conflict error if the timeout expires first."""
         assert self._initiator is not None and self._conflict is not None
         if self._locks.caused_conflict:
             return  # the next run waits for its locks instead
@@ -208,7 +208,7 @@ class _Call:
             raise self._conflict
 
     def end(self) -> None:
-        """Clean up after the last attempt, even if it was interrupted, and let the next waiting call take its turn."""
+        """Clean up after the last attempt, even if it was interrupted, and unblock any calls queued behind this one."""
         if self._lifecycle is not None:
             self._lifecycle.abandon()
         self._lifecycle = self._conflict = None  # both refer back to this object

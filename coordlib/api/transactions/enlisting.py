@@ -65,8 +65,9 @@ async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
 
 class AutoEnlister:
     """
-    The view of the current transaction that lets an ORM enlist automatically. See
-    `txn.resources.orm.CurrentTransaction`.
+    An adapter through which an ORM automatically enlists in the current transaction.
+
+    It implements `txn.resources.orm.CurrentTransaction`.
     """
 
     def __init__(self, scope: Scope) -> None:
@@ -144,7 +145,7 @@ def _branch_of(scope: Scope, resource: Any) -> Branch | None:
 
 
 def _branch_opener(scope: Scope, resource: Any, using: Any, *, is_async: bool) -> Callable[[], Any]:
-    """Check that the resource can take part, and return a function that opens its branch."""
+    """Check that `resource` can join the transaction, and return a function that opens a branch in that resource."""
     work, clock = scope.work, scope.node.clock
     scope.node.component(Coordinator).agent.check_registered(resource)
     work.check_can_enlist(resource)
@@ -158,7 +159,11 @@ def _branch_opener(scope: Scope, resource: Any, using: Any, *, is_async: bool) -
 
 
 def _add(scope: Scope, branch: Branch) -> Branch:
-    """Add a new branch and return it. If another thread or task has enlisted the resource first, return that branch instead."""
+    """
+    Add `branch` to the transaction and return it.
+
+    If another thread or task has already enlisted the same resource, return the existing branch instead.
+    """
     with scope.enlisting:
         scope.check_active()  # the transaction may have ended while the branch was being opened
         if (earlier := _branch_of(scope, branch.resource)) is not None:

@@ -78,7 +78,9 @@ class _Keys:
 
 class ExportedCall:
     """
-    One request that carries a transaction. The transaction can commit only if this call receives a vote that allows it.
+    An outgoing request that carries the current transaction to another application.
+
+    The transaction cannot commit until the other application has voted in favour and its vote is passed to `receive`.
 
     For example::
 
@@ -186,7 +188,11 @@ def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
 
 
 def join_gen(kind: type[C], node: Node, text: str, name: str) -> OpGen[C]:
-    """Verify the header `text`, and return a transaction object that joins the caller. See `Cluster.join_transaction`."""
+    """
+    Verify the transaction header in `text`, and return an object for joining the transaction that it names.
+
+    This implements `Cluster.join_transaction`.
+    """
     keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
     header = Header(*unseal(keys, Header, text, name))
     arrived_ms = node.clock()
@@ -260,14 +266,20 @@ class _CalleeBase(_TransactionBase):
 
     @property
     def vote(self) -> str:
-        """The ASCII text to send with the response. It is available once the block has ended, even with an exception."""
+        """
+        This process's commit vote, as ASCII text to send back with the response.
+
+        It is available once the `with` block has ended, even if the block raised an exception.
+        """
         if not self._request.vote:
             raise UsageError("the vote is made at the end of the `with` block: read it afterwards")
         return self._request.vote
 
     def include_vote(self, vote: str) -> None:
         """
-        Merge another vote for the same header into this transaction's vote. Text that is not such a vote is ignored.
+        Merge a downstream vote on the same request into this transaction's vote.
+
+        `vote` is ignored unless it is a valid vote for this request's transaction header.
 
         The other vote comes from an inner middleware, or from a service to which the handler has forwarded the request.
         If it were simply replaced, its branches would be rolled back even though the caller commits.
@@ -286,7 +298,9 @@ class _CalleeBase(_TransactionBase):
 
 class CalleeTransaction(_CalleeBase, Transaction):
     """
-    Another application's transaction, while this process serves one of its requests. See `Cluster.join_transaction`.
+    A transaction that another application began, and that this process joins to handle one request.
+
+    `Cluster.join_transaction` returns it.
 
     For example::
 
@@ -294,9 +308,10 @@ class CalleeTransaction(_CalleeBase, Transaction):
             tx.enlist(stock).execute("UPDATE stock SET count = count - 1")
         respond(vote=tx.vote)
 
-    The end of the block prepares its databases and makes the `vote`: read-only if nothing was written, no after an exception or
-    `fail`, and otherwise yes. The block can read maps and take locks, but cannot write maps. Its `on_commit` and `on_abort`
-    hooks run in this process when the outcome arrives, and are lost if the process dies first.
+    When the block ends, its databases are prepared and `vote` is set. The vote is "read-only" if nothing was written,
+    "no" after an exception or a call to `fail`, and "yes" otherwise. The block can read maps and take locks, but cannot
+    write to maps. Its `on_commit` and `on_abort` hooks run in this process when the outcome arrives, and are lost if
+    the process dies first.
 
     .. versionadded:: 0.1
     """

@@ -20,8 +20,9 @@ class GtidSource:
     """
     A thread-safe source of global transaction ids (gtids), which also estimates the cluster's transaction time.
 
-    Transaction time pauses while the cluster is down, so the estimate is refreshed in each new session and after a
-    refusal. The generator methods raise `NoQuorum` if the cluster does not respond in time.
+    Transaction time is the cluster-wide clock for transaction deadlines. It pauses while the cluster is down, so the
+    estimate is refreshed in each new session and after `doubt_time`. The generator methods raise `NoQuorum` if the
+    cluster does not respond in time.
     """
 
     def __init__(self, node: Node, recovery: Recovery) -> None:
@@ -43,7 +44,7 @@ class GtidSource:
             return self._minter.mint(max(now_ms, self._horizon_ms), session), now_ms
 
     def session_gen(self) -> OpGen[int]:
-        """Wait until this process has a session, and return its id, which makes gtids unique."""
+        """Wait until this process has a session, and return the session id, which is used to make gtids unique."""
         if (claims := self._node.driver.read_only_claims) is not None:
             raise claims.denial("a transaction with databases or services")
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
@@ -69,7 +70,11 @@ class GtidSource:
             yield from self._synchronise_gen(self._node.driver.view.session_id)
 
     def doubt_time(self) -> None:
-        """Invalidate the time estimate, so that the next transaction refreshes it. A wrong estimate can cause refusals."""
+        """
+        Mark the estimate of transaction time as stale, so that the next transaction fetches the time again.
+
+        A wrong estimate can make the cluster reject transactions that are still within their timeout.
+        """
         self._synchronised_session = 0
 
     def estimate_ms(self) -> int:

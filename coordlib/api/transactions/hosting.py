@@ -101,7 +101,7 @@ class _HostedService:
 
 
 def _is_method(attribute: object, kind: type) -> bool:
-    """Return True if an attribute of a class was defined with `def` in its body, or in that of a base class."""
+    """Return True if `attribute` is a method defined with `def` in the class `kind` or one of its base classes."""
     function = attribute.__func__ if isinstance(attribute, staticmethod | classmethod) else attribute
     if not inspect.isfunction(function) or function.__name__ == "<lambda>":
         return False
@@ -237,7 +237,11 @@ class Host:
                 yield Pause(REGISTER_AGAIN_SECONDS)
 
     def _session_changed(self, view: SessionView, state: SessionState) -> None:
-        """Register the services in a new session, because registrations expire with the old one. Runs in the node thread."""
+        """
+        Register the services again when a new session starts, because registrations expire with their session.
+
+        This runs in the node thread.
+        """
         if state is SessionState.CONNECTED and view.session_id != self._session:
             self._session = view.session_id
             for name in list(self._hosted):
@@ -329,7 +333,7 @@ class Host:
             return self._run(hosted, operation, payload)
 
     def _run(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
-        """Run an operation. If it raises, log the traceback, which is not sent to the caller."""
+        """Run a method of a hosted service. Log the traceback of any exception, because the caller will not receive it."""
         try:
             return self._call(hosted, operation, payload)
         except Exception as error:

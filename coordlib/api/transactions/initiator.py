@@ -1,4 +1,4 @@
-"""Beginning a transaction, and finishing it as its initiator: with a commit or a rollback."""
+"""The initiator's side of a transaction: beginning it, and then committing it or rolling it back."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class TransactionInitiator:
     ) -> None:
         expires_ms = node.clock() + options.timeout_ms
         buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, turn=turn)
-        # It gets a gtid only when a database or a service takes part: see `Coordinator.ensure_gtid_gen`.
+        # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
         self.locks = TransactionLocks(node, self.record, history)
@@ -222,7 +222,7 @@ _OUTCOMES: Final = {
 
 
 def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
-    """Look up the recorded outcome of a transaction, without deciding it. See `Cluster.outcome`."""
+    """Look up the recorded outcome of a transaction. An undecided transaction stays undecided. See `Cluster.outcome`."""
     if type(gtid) is not bytes or len(gtid) != 16:
         raise UsageError(
             f"a gtid is 16 bytes; got {gtid!r}. Log messages show it as 32 digits, which bytes.fromhex() converts. A "

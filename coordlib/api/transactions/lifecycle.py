@@ -31,8 +31,7 @@ log = logging.getLogger("coordlib")
 
 class Finisher(Protocol):
     """
-    The interface for the work at the end of a transaction block, which differs for initiators, callees and nested
-    blocks.
+    The interface for ending a transaction block. Initiators, callees and nested blocks each implement it.
 
     Attributes:
         owns_scope: True if the scope closes when the block ends. A nested block only shares the outer block's scope.
@@ -52,8 +51,9 @@ class Finisher(Protocol):
 
     def abandon(self) -> None:
         """
-        Hand any remaining clean-up to the background agent, without waiting or raising. This may be called at any
-        point.
+        Hand any remaining clean-up to the background agent.
+
+        This may be called at any point, and never blocks or raises.
         """
 
 
@@ -117,7 +117,7 @@ class Lifecycle:
 
     @classmethod
     def observing(cls, scope: Scope) -> Lifecycle:
-        """Return a life cycle that gives access to `scope` without controlling it, because another object will end it."""
+        """Return a `Lifecycle` for accessing the running transaction `scope`. It cannot commit or roll back."""
         lifecycle = cls(lambda: NestedBlock(scope))
         lifecycle._phase, lifecycle._scope = _Phase.IN_BLOCK, scope
         return lifecycle
@@ -240,8 +240,9 @@ class Lifecycle:
 
     def _leave(self) -> None:
         """
-        Detach the caller from the transaction, so that later writes by hooks or signal handlers are not lost in its
-        buffer.
+        Detach the calling code from the transaction.
+
+        Otherwise, later writes by hooks or signal handlers would go to the transaction's buffer and be lost.
         """
         self._block.leave()
         if self._finisher.owns_scope:

@@ -1,5 +1,5 @@
 """
-The locks in and around a transaction.
+Management of the locks that are acquired inside a transaction, or are already held when it begins.
 
 A transaction retains every lock that is acquired or released inside it. Such a lock stays held after its own block, like
 `pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant. At the commit, the transaction also
@@ -41,7 +41,7 @@ POLL_SECONDS: Final = 0.002
 
 class LockHistory:
     """
-    The locks that the earlier runs of a decorated function have needed, so that the next run can take them first.
+    The locks used by earlier attempts of a `@transactional` function, which a retry acquires up front.
 
     Attributes:
         retries_left: The number of further runs that the application allows, or None if it has given no `retries`.
@@ -72,7 +72,7 @@ class LockHistory:
 
 
 class TransactionLocks:
-    """The locks of a transaction, or of a callee's part in one. It implements `LockKeeper` and `ServiceLocks`."""
+    """The locks that this process keeps held until a transaction finishes. Implements `LockKeeper` and `ServiceLocks`."""
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
         self.is_open = True
@@ -80,7 +80,7 @@ class TransactionLocks:
         self._work = work
         self._history = history or LockHistory()
         self._kept: dict[Acquisition, None] = {}
-        # By key, because tasks ask for each lock one at a time.
+        # The request in progress for each lock key. Only one task at a time may request a given lock.
         self._requesting: dict[bytes, Acquisition] = {}
         # The locks that `reacquire_gen` has taken, and that this run has not asked for yet.
         self._unclaimed: set[Acquisition] = set()
@@ -154,7 +154,7 @@ class TransactionLocks:
             acquisition.abandon()  # does nothing if it was retained
 
     def _forget_lost_unclaimed(self) -> None:
-        """Forget locks that were taken in advance and lost before this run used them, for example because of their ttl."""
+        """Discard locks that were acquired up front for a retry, but were lost before the function asked for them."""
         for acquisition in self._unclaimed.copy():
             if acquisition.lost:
                 self._unclaimed.discard(acquisition)
@@ -216,7 +216,7 @@ class TransactionLocks:
                 raise self._timed_out_waiting(spec) from None
             raise self._conflict(f"it waited for lock {spec.name!r}, which may be a deadlock") from None
         if not self.is_open:
-            return  # the caller has outlived the transaction, and has the lock for itself
+            return  # the transaction has ended, so the caller holds the lock independently
         self.keep(acquisition)
         if spec.permits in (1, SHARED):  # the permit of a semaphore does not protect data
             yield from self._check_snapshots_gen(spec)
@@ -240,7 +240,11 @@ class TransactionLocks:
         return max(1, limit_ms)
 
     def _check_snapshots_gen(self, spec: LockSpec) -> OpGen[None]:
-        """Check that reads under a new lock will see what its previous holder wrote."""
+        """
+        Raise `TransactionConflict` if an enlisted database took its snapshot before the lock was acquired.
+
+        Reads from such a snapshot could miss the writes of the lock's previous holder.
+        """
         for participant in self._work.participants.copy():
             if isinstance(participant, LocalParticipant) and (yield from participant.has_snapshot_gen()):
                 why = (
@@ -266,11 +270,11 @@ class TransactionLocks:
 
     def collect(self, home: Node | None = None) -> list[HeldLock]:
         """
-        Retain the locks that the caller holds outside the transaction, and return all retained locks as `held` does.
+        Add the locks that the caller acquired outside the transaction, and return all locks for the commit to check.
 
-        The lock of an enclosing `with` block must still be held at the commit. A lock from `acquire()` may be unrelated
-        to this transaction, so it is only retained if it is still held, to keep it from passing on before the branches
-        finish.
+        The lock of an enclosing `with` block is always added, because it must still be held at the commit. A lock from
+        `acquire()` may be unrelated to this transaction, so it is skipped if it has been lost. Otherwise, it is added
+        to keep other processes from acquiring it before the participants have finished. See `held` for `home`.
         """
         if self._unclaimed:
             self._forget_lost_unclaimed()
@@ -282,7 +286,7 @@ class TransactionLocks:
         return self.held(home) if self._kept else []
 
     def held(self, home: Node | None = None) -> list[HeldLock]:
-        """Return the retained locks in the form that the commit checks. `home` is the shard that will record the decision."""
+        """Return the transaction's locks for the commit to check. `home` is the shard that will record the decision."""
         return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
 
     def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
@@ -310,7 +314,12 @@ class TransactionLocks:
         self.abandon()
 
     def abandon(self) -> None:
-        """Release the locks in the background. This is safe at any time, because prepared branches pin their locks."""
+        """
+        Release the transaction's locks in the background.
+
+        This is safe at any time, because the cluster does not hand over a lock until the prepared branches that depend
+        on it have finished.
+        """
         self.is_open = False
         for acquisition in self._kept.copy():
             self._let_go(acquisition)
@@ -326,7 +335,12 @@ def _overlap(one: LockSpec, other: LockSpec) -> bool:
 
 
 def _may_share(held: Acquisition, wanted: Acquisition) -> bool:
-    """Return True if `wanted` can reuse the grant `held`, because that is idle, shared, or held only by the same owner."""
+    """
+    Return True if the lock request `wanted` can reuse the transaction's existing grant `held`.
+
+    A grant can be reused if it is not in use, or if it is a read lock. An exclusive lock can also be re-entered by the
+    thread or task that is using it, unless the request is non-blocking.
+    """
     if not held.holds or held.spec.permits == SHARED:
         return True
     may_nest = held.spec.permits == 1 and wanted.timeout != 0

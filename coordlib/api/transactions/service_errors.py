@@ -114,10 +114,13 @@ def _attributes_of(error: Exception) -> dict[str, Any]:
 
 def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gtid: bytes) -> Exception:
     """
-    Return the exception that a call should raise: a declared one, with a ServiceError as its cause, or only the ServiceError.
+    Build the exception to raise in the caller from the error report that a service has sent.
+
+    If the caller has declared the exception's class, the result is an instance of that class with a `ServiceError` as
+    its cause. Otherwise, the result is the `ServiceError` itself.
 
     Args:
-        declared: The caller's own declaration.
+        declared: The exception classes that the caller has declared for the method.
         operation: The names of the service and the method, for the message.
         gtid: The transaction that the exception has aborted. Empty if the call was outside of a transaction.
     """

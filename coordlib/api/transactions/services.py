@@ -83,7 +83,7 @@ def check_service_name(name: str) -> str:
 
 
 def remember_service_name(kind: type, name: str) -> None:
-    """Remember that a class is hosted under this name, for `service_for`."""
+    """Record on the class `kind` that it is hosted as `name`, so that callers can look the service up by class."""
     setattr(kind, _NAMES, {*vars(kind).get(_NAMES, ()), name})
 
 
@@ -106,7 +106,7 @@ def _operation_of(name: str, function: Callable[..., Any], has_self: bool) -> Op
 
 
 def new_execution() -> int:
-    """Return a random number that identifies one callee's part of a transaction, without asking the initiator."""
+    """Return an id for one callee's part of a transaction. It is random, so the initiator need not assign it."""
     return EXECUTION_MIN + (int.from_bytes(os.urandom(8)) >> 3)
 
 
@@ -193,8 +193,9 @@ class _ServiceBase:
 
     def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         """
-        Call the service inside a transaction. Concurrent calls to one service are serialised, as they share
-        connections.
+        Call the service inside a transaction.
+
+        Concurrent calls to the same service run one at a time, because they share the host's database connections.
         """
         calls, this_call = scope.work.calls_in_progress, object()
         try:
@@ -221,7 +222,7 @@ class _ServiceBase:
     def _first_call_gen(
         self, work: Work, number: int, operation: str, payload: bytes, target: int
     ) -> OpGen[ServiceReply]:
-        """Make the host `target` a participant and call it. Undo that if the call was definitely not delivered."""
+        """Add the host `target` to the transaction and call it. Remove the host again if it was unreachable."""
         participant = work.services[self._name] = RemoteParticipant(
             self._name,
             target,
@@ -241,7 +242,11 @@ class _ServiceBase:
     def _call_with_retries_gen(
         self, work: Work, participant: RemoteParticipant, operation: str, payload: bytes
     ) -> OpGen[ServiceReply]:
-        """Call the participant, and repeat the call if its reply is lost. If that fails, the transaction cannot commit."""
+        """
+        Call a service that has joined the transaction, and resend the call if the reply is lost.
+
+        If no reply ever arrives, the transaction can no longer commit.
+        """
         step = participant.call(operation, payload, work.expires_ms)
         is_lost = False
         while True:

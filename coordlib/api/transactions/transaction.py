@@ -97,9 +97,9 @@ class _TransactionBase:
         """
         Report a failure that your code has caught, with the same effect as an exception that leaves a nested block.
 
-        A request that has joined its caller's transaction then votes no if it has written anything. Otherwise it votes
-        read-only, and the caller can still commit. Pass the exception if you have it, so that a conflict is recognized. In any
-        other transaction, this is the same as `doom`.
+        If this process has joined a remote caller's transaction and has written anything, it votes to abort. If it has
+        written nothing, it votes read-only, and the caller can still commit. In any other transaction, this method is
+        the same as `doom`. Pass the exception if you have it, so that a conflict is recognized.
         """
         self._scope.fail(why or "fail() was called")
 
@@ -107,12 +107,12 @@ class _TransactionBase:
         """
         Make the cluster check a lock atomically with the decision to commit, as `guard=` on a write does.
 
-        Locks in and around a transaction are checked anyway, but a transaction that commits directly checks them only against
-        the local clock. A guard forces a decision in the log, so the lock must be on the shard of the transaction's maps, and
-        every database must support two-phase commit.
+        Locks that are held during a transaction are always checked, but a transaction that commits without a log entry
+        checks them only against the local clock. A guard forces the decision to be recorded in the log, so the lock
+        must be on the same shard as the transaction's maps, and every database must support two-phase commit.
 
         Raises:
-            UsageError: Those conditions are not met, or the transaction belongs to a caller.
+            UsageError: Those conditions are not met, or another application began the transaction.
         """
         scope = self._scope
         if scope.role is not ScopeRole.INITIATOR:
@@ -149,8 +149,9 @@ class _TransactionBase:
 
     def on_commit(self, hook: Hook) -> None:
         """
-        Register `hook` to be called, outside the transaction, after the commit. Exceptions from the hook are only
-        logged.
+        Register `hook` to be called after the transaction has committed.
+
+        The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
         The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, no hook runs.
         """
@@ -158,8 +159,9 @@ class _TransactionBase:
 
     def on_abort(self, hook: Hook) -> None:
         """
-        Register `hook` to be called, outside the transaction, after a definite abort. Exceptions from the hook are only
-        logged.
+        Register `hook` to be called once the transaction is known to have aborted.
+
+        The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
         In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it.
         """
@@ -221,8 +223,9 @@ class Transaction(_TransactionBase):
 
     def rollback(self) -> None:
         """
-        Roll the transaction back, or do nothing if it has already ended. Raise `UsageError` in the same cases as
-        `commit`.
+        Roll back a transaction that was started with `begin`, or do nothing if it has already ended.
+
+        Raise `UsageError` if the transaction was started by a `with` block or in another thread.
         """
         if self._lifecycle.is_running:
             self._lifecycle.check_may_end("rollback")
