@@ -94,6 +94,9 @@ def test_a_follower_far_behind_catches_up_by_a_snapshot(make_trio: Callable[...,
     assert trio.nodes[trio.leader].stats()["first_index"] > 50
     trio.restart([gone])
     back = trio.nodes[gone]
+    # Ask the member itself, because other members may answer the reads of its application.
+    committed = trio.nodes[trio.leader].stats()["commit_index"]
+    until(lambda: back.stats().get("applied_index", 0) >= committed)
     until(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
     assert back.map("m").snapshot() == expected
     assert back.stats()["snapshot_index"] > 0
