@@ -47,9 +47,10 @@ class AsyncLock(LockBase, AsyncBlock):
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         hold, task, wait = self._claim_block(), self._caller(), True
-        if hold.acquisition.has_cancelled_task and isinstance(task, asyncio.Task):
+        if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
             # Like asyncio.timeout, replace our own cancellation with an error, but not a cancellation from elsewhere.
-            hold.acquisition.has_cancelled_task = wait = False
+            hold.acquisition.cancelled_tasks.remove(task)
+            wait = False
             if not task.uncancel() and isinstance(error, asyncio.CancelledError):
                 error = None
         try:

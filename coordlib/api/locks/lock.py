@@ -130,7 +130,7 @@ class Acquisition(Grant):
         owner: The thread or task that asked for the lock.
         timeout: The number of seconds to wait for other holders, or None for no limit.
         deadline_ms: When that wait ends, on the node's clock.
-        has_cancelled_task: Whether `cancel_task` has cancelled the holder, whose block then raises `LockLost`.
+        cancelled_tasks: The holders that `cancel_task` has cancelled. Their blocks raise `LockLost`.
     """
 
     def __init__(self, spec: LockSpec, timeout: float | None, owner: Owner | None = None) -> None:
@@ -139,9 +139,9 @@ class Acquisition(Grant):
         self.owner = owner
         self.timeout = timeout
         self.deadline_ms = FOREVER_MS if timeout is None else spec.node.clock() + wait_ms(timeout)
-        self.has_cancelled_task = False
+        self.cancelled_tasks: set[Owner] = set()
         self._node = spec.node
-        # Guards `_state`, `_users` and `_expires_ms`; never held while waiting.
+        # Makes each check and update of `_state`, `_users` and `_expires_ms` atomic. It is never held while waiting.
         self._mutex = threading.RLock()
         self._state = _State.IDLE
         self._users: list[Hold | LockKeeper] = []
@@ -546,13 +546,14 @@ def cancel_task(grant: Grant) -> None:
         return
 
     def cancel(hold: Hold, task: asyncio.Task[Any]) -> None:
-        if hold.is_open:
-            grant.has_cancelled_task = task.cancel()
+        if hold.is_open and task.cancel():
+            grant.cancelled_tasks.add(task)
 
-    for hold in grant.holds[:1]:
-        if hold.owner is not None and not isinstance(hold.owner, threading.Thread):
+    # The tasks of a transaction can share a grant. Cancel each of them once, through its outermost hold.
+    for owner, hold in {hold.owner: hold for hold in reversed(grant.holds)}.items():
+        if owner is not None and not isinstance(owner, threading.Thread):
             with suppress(RuntimeError):  # the loop has been closed, along with its tasks
-                hold.owner.get_loop().call_soon_threadsafe(cancel, hold, hold.owner)
+                owner.get_loop().call_soon_threadsafe(cancel, hold, owner)
 
 
 # --- who uses an acquisition: holds and transactions ------------------------------------------------------
@@ -848,13 +849,19 @@ class LockBase:
 
     def _claim_block(self) -> Hold:
         """
-        Remove and return the hold of the `with` block that is being exited, which is the caller's innermost block.
+        Remove and return the hold of the `with` block that is being exited, which is normally the caller's innermost one.
 
-        A thread pool may exit a block on a different thread from the one that entered it. In that case, the oldest
-        block is used.
+        Generators and thread pools can exit blocks in any order and on any thread, so there may be several candidates. Those
+        that have lost the lock come first, because releasing a grant that another block still uses would admit a second holder.
         """
-        caller, blocks = self._caller(), list(self._blocks)
-        for hold in [*[hold for hold in reversed(blocks) if hold.owner is caller], *blocks]:
+        blocks = list(self._blocks)
+        if len(blocks) > 1:
+            caller = self._caller()
+            own = [
+                hold for hold in reversed(context_holds()) if hold.owner is caller and hold in self._blocks
+            ]
+            blocks = sorted(own or blocks, key=lambda hold: not hold.acquisition.lost) + blocks
+        for hold in blocks:
             if self._blocks.pop(hold, False):
                 return hold
         raise UsageError(f"lock {self.name!r} cannot be left, because no `with` block has entered it")

@@ -52,8 +52,6 @@ class Coordinator:
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` was caused by a conflict with another transaction, so that a retry may succeed."""
-        if isinstance(error, IndeterminateError):
-            return False  # it may have committed, and another run would then do the work twice
         if isinstance(error, BaseExceptionGroup):
             # In a TaskGroup, one task's conflict may have made the others fail.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
@@ -62,6 +60,8 @@ class Coordinator:
         ]
         cause: BaseException | None = error
         for _ in range(CAUSES_MAX):
+            if isinstance(cause, IndeterminateError):
+                return False  # it may have committed, and another run would then do the work twice
             if cause is None or isinstance(cause, ServiceError):
                 return False  # a service's host would have reported a conflict as such
             if isinstance(cause, TransactionConflict) or any(check(cause) for check in checks):

@@ -126,9 +126,9 @@ class TransactionLocks:
             if granted is None:
                 granted = acquisition
                 yield from self._request_gen(acquisition)
+                self._history.remember(template)
             else:
                 granted.reuse_for(acquisition)
-            self._history.remember(template)
             self._unclaimed.discard(granted)
             scope.buffer.lock_taken()
             hold.begin(granted)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 import time
 from collections.abc import Callable
@@ -326,6 +327,26 @@ def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
     assert isinstance(grant, coordlib.Grant)
     assert grant.state == GrantState.RELEASED
     assert lock.grant is None
+    assert not lock.locked()
+
+
+@pytest.mark.threads_only("it imitates a generator that a thread pool runs")
+@pytest.mark.parametrize("shares_context", [True, False])
+def test_a_block_that_lost_its_lock_does_not_release_a_later_block_on_the_same_thread(
+    cluster: coordlib.Cluster, shares_context: bool
+) -> None:
+    lock, context = cluster.lock("a"), contextvars.Context()
+
+    def run(step: Callable[..., Any], *arguments: object) -> Any:
+        return (context if shares_context else context.copy()).run(step, *arguments)
+
+    run(lock.__enter__)
+    lock.break_()
+    second = run(lock.__enter__)
+    with pytest.raises(coordlib.LockLost):
+        run(lock.__exit__, None, None, None)
+    assert lock.info().token == second.token
+    run(lock.__exit__, None, None, None)
     assert not lock.locked()
 
 

@@ -12,7 +12,7 @@ import pytest
 import coordlib
 from coordlib.api.core import turns
 from coordlib.api.core.codec import encode_key
-from coordlib.errors import TransactionConflict
+from coordlib.errors import TransactionConflict, VoteMissing
 from coordlib.machine.maps import Maps
 from tests.contract.locks.test_locks import wait_for_waiters
 from tests.contract.transactions.test_transactions import Store, in_another_thread
@@ -117,3 +117,21 @@ def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Clust
     with turn as grant:
         read()
         grant.ensure_held()
+
+
+def test_a_wrapped_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(
+    cluster: coordlib.Cluster,
+) -> None:
+    runs = []
+
+    @cluster.transactional(retries=3, timeout=60)
+    def pay() -> None:
+        runs.append("paid")
+        try:
+            raise VoteMissing("the callee may have committed") from TransactionConflict("a key has changed")
+        except VoteMissing as error:
+            raise RuntimeError("the payment failed") from error
+
+    with pytest.raises(RuntimeError):
+        pay()
+    assert runs == ["paid"]

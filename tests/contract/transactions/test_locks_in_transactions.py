@@ -210,6 +210,38 @@ def test_a_lock_that_is_taken_again_calls_the_callback_of_the_new_block(cluster:
             assert lost.wait(60)
 
 
+def test_a_second_run_takes_a_lock_with_the_options_of_its_first_block(cluster: coordlib.Cluster) -> None:
+    conflicts = [TransactionConflict("run it again")]
+
+    @cluster.transactional(timeout=60)
+    def work() -> None:
+        with cluster.lock("a", ttl=60) as grant:
+            grant.extend()
+        with cluster.lock("a"):
+            if conflicts:
+                raise conflicts.pop()
+
+    work()
+    assert is_free(cluster)
+
+
+async def test_every_task_that_shares_a_lost_grant_is_cancelled(cluster: coordlib.AsyncCluster) -> None:
+    inside = asyncio.Barrier(3)
+
+    async def read() -> None:
+        with pytest.raises(LockLost):
+            async with cluster.rwlock("a", on_lost=coordlib.cancel_task).read():
+                await inside.wait()
+                await asyncio.Event().wait()
+
+    with pytest.raises(TransactionAborted):
+        async with cluster.transaction(timeout=60):
+            readers = asyncio.gather(read(), read())
+            await inside.wait()
+            await cluster.lock("a").break_()
+            await readers
+
+
 async def test_tasks_of_one_transaction_exclude_each_other(cluster: coordlib.AsyncCluster) -> None:
     inside = []
 
