@@ -50,7 +50,7 @@ class HybridClock:
 
     def time(self, seen: int) -> int:
         """
-        Return the time for a new stamp, which is unique in this process and later than `seen`.
+        Return a timestamp for a new write, which is later than the timestamp `seen`.
 
         If `seen` is far in the future, it only affects this result and does not advance the clock.
         """

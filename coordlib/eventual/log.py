@@ -13,7 +13,7 @@ SEGMENT_ROWS: Final = 4096  # small enough to compact in less than a millisecond
 
 
 class Place(NamedTuple):
-    """A position in a replica's change log, qualified by the run of the process that the log belongs to."""
+    """A position in a replica's change log. `run` identifies the process instance, and changes on every restart."""
 
     run: int
     number: int

@@ -114,9 +114,8 @@ class Contents:
     def __init__(self, id: bytes) -> None:
         self.id = id
         self.strategy: Strategy = STRATEGIES[id[0]]
-        self.entries: dict[
-            bytes, tuple[bytes, int]
-        ] = {}  # key -> its state, and the number of its last change
+        # Maps each key to its state and the number of its last change.
+        self.entries: dict[bytes, tuple[bytes, int]] = {}
         self.count = 0  # live keys
         self.live_bytes = self.deleted_bytes = 0
         self.timed: dict[bytes, int] = {}  # key -> its earliest time in `Replica._timers`
@@ -146,7 +145,7 @@ class Replica:
         elsewhere: On a client, the memory that its member uses for other maps, which also counts towards the limits.
         has_news: Set by each write and each new map. The node thread clears it before it collects the changes.
         wake: Called when `has_news` becomes true.
-        horizon_ms: A time after the stamps of all forgotten deletions. New keys are stamped later than this.
+        horizon_ms: A time later than every tombstone that has been discarded. New keys get timestamps after this time.
         log: The latest change of each key.
         written: The change number of the latest local write.
     """
@@ -176,12 +175,10 @@ class Replica:
         self._past: dict[int, int] = {}  # earlier run -> the last of its changes that this run also has
         # The deleted keys, oldest first, as (map, key) -> the number of the last change before the deletion.
         self._removed: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
-        self._expired: OrderedDict[tuple[bytes, bytes], int] = (
-            OrderedDict()
-        )  # the deleted keys that have a `last_ms`
-        self._timers: list[
-            tuple[int, bytes, bytes, int]
-        ] = []  # a heap of (expiry time, map, key, change number)
+        # The deleted keys that have a finite `last_ms`.
+        self._expired: OrderedDict[tuple[bytes, bytes], int] = OrderedDict()
+        # A heap of (expiry time, map, key, change number).
+        self._timers: list[tuple[int, bytes, bytes, int]] = []
 
     # -- the application ---------------------------------------------------------------------------------------
 
@@ -245,7 +242,11 @@ class Replica:
         return old
 
     def repair_interrupted_write(self) -> None:
-        """Repair the replica if a write was interrupted. Call this before a signal handler releases that write's lock."""
+        """
+        Rebuild the replica's indexes if a write was interrupted.
+
+        A signal handler must call this before it releases the lock that the interrupted write holds.
+        """
         with self.lock:
             if self._unfinished:
                 self._repair()
@@ -297,9 +298,10 @@ class Replica:
             size_bytes_max: The maximum total size of the rows. The first row is always included.
             maps: If not empty, only include maps with the same names as these. Their strategies are ignored, so that a
                 client can detect that it uses the wrong one.
-            seen: For each replica run, the number up to which the requester already has its changes. These are omitted.
-            coming: For each replica run, a local change number. Stop before any later change that came from that run,
-                because the requester will soon receive it directly.
+            seen: Maps other replicas' run ids to the last change that the requester has received from each. Changes
+                that the requester already has are omitted.
+            coming: Maps other replicas' run ids to local change numbers. The batch ends before the first change from
+                such a replica that has a higher number, because the requester will soon receive that change directly.
         """
         rows: list[KeyChange] = []
         up_to, names = since, {id[1:] for id in maps}
@@ -319,8 +321,9 @@ class Replica:
 
     def _rows(self, since: int, names: Collection[bytes]) -> Iterable[Row]:
         """
-        Return the log rows after `since`. For the first read of a few small maps, avoid scanning the keys of other
-        maps.
+        Return the change log's rows after the change number `since`.
+
+        If `since` is 0 and the maps in `names` are small, return only their rows, to avoid scanning the whole log.
         """
         ids = (id for name in names for id in _with_all_strategies(name))
         wanted = [] if since else [self.maps[id] for id in ids if id in self.maps]
@@ -336,8 +339,8 @@ class Replica:
         """
         Return the changes after `since` that need to be written to disk, up to about `size_bytes_max`.
 
-        The result consists of the (map, key, number, state) rows, the number that they reach, and whether they are
-        complete.
+        The result consists of the (map, key, number, state) rows, the last change number that they cover, and a flag
+        that is True if no more changes remain.
         """
         rows: list[tuple[bytes, bytes, int, bytes]] = []
         with self.lock:
@@ -351,10 +354,10 @@ class Replica:
 
     def restore(self, rows: Iterable[tuple[bytes, bytes, int, bytes]], past: Mapping[int, int]) -> None:
         """
-        Load the rows that an earlier run saved from `unsaved`. This must be called before any read or write.
+        Load the rows that were saved to disk before a restart (see `unsaved`). Call this before any read or write.
 
         Args:
-            past: For each earlier run, the number of its last change that this run has.
+            past: Maps the id of each earlier run of this process to the number of the last change saved from that run.
         """
         for id, key, number, state in rows:
             self.log.last = number - 1
@@ -384,7 +387,7 @@ class Replica:
         return taken
 
     def number_of(self, place: Place) -> int:
-        """Convert a reader's cursor, which may come from an earlier run, to the change number from which it should resume."""
+        """Return the change number after which a reader should resume, given its position, which may predate a restart."""
         if place.run == self.run:
             return min(place.number, self.log.last)
         return min(place.number, self._past.get(place.run, 0))
@@ -408,8 +411,9 @@ class Replica:
 
     def expire(self) -> None:
         """
-        Remove the values whose time to live has passed. Every replica does this independently, so the removals are not
-        sent.
+        Remove a batch of values whose time to live has passed.
+
+        Every replica does this independently, so the removals are not sent to other replicas.
         """
         now_ms = self.clock.monotonic(self.clock.now_ms())
         with self.lock:
@@ -447,8 +451,9 @@ class Replica:
 
     def forget(self, up_to: int) -> list[tuple[bytes, bytes]]:
         """
-        Forget a batch of the deletions that were made up to the change number `up_to`, and return their (map, key)
-        pairs.
+        Discard a batch of tombstones for keys that were deleted at or before the change number `up_to`.
+
+        Return the (map, key) pair of each discarded tombstone.
         """
         gone: list[tuple[bytes, bytes]] = []
         removed = self._removed
@@ -469,10 +474,10 @@ class Replica:
 
     def forget_expired(self) -> list[tuple[bytes, bytes]]:
         """
-        Forget a batch of keys that have expired on all replicas, if deletions use too much memory.
+        Discard a batch of tombstones for keys that have expired on all replicas, if tombstones use too much memory.
 
-        Return their (map, key) pairs. A forgotten key no longer hides an earlier write that no replica had seen at the
-        time.
+        Return their (map, key) pairs. Once a key's tombstone is gone, an older write to that key can become visible if
+        it arrives late.
         """
         gone: list[tuple[bytes, bytes]] = []
         expired, now_ms = self._expired, self.clock.now_ms()
@@ -527,7 +532,7 @@ class Replica:
         contents.count += self._count(contents, key, new, self.log.last) - was_live
 
     def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
-        """Add `state` to the memory totals, and register it if it is a deletion. Return True if the key is live."""
+        """Add `state` to the memory totals, and track it as a tombstone if it is a deletion. Return True if the key is live."""
         size = _size_of(key, state)
         if contents.strategy.is_live(state):
             contents.live_bytes += size

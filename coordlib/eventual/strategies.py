@@ -42,7 +42,7 @@ FOREVER_MS: Final = (1 << 62) - 1
 
 
 class Stamp(NamedTuple):
-    """The time and process run that uniquely identify a write to a key."""
+    """The unique identifier of a write to a key: its hybrid clock time and the id of the writing process."""
 
     time: int
     run: int
@@ -67,11 +67,11 @@ class Strategy:
         raise NotImplementedError
 
     def time(self, state: bytes) -> int:
-        """Return the time of the latest stamp in `state`."""
+        """Return the hybrid clock time of the latest write recorded in `state`."""
         raise NotImplementedError
 
     def ttl_ms(self, state: bytes) -> int:
-        """Return the value's time to live, counted from its stamp, or 0 if it never expires."""
+        """Return the value's time to live in ms, counted from when it was written, or 0 if it never expires."""
         return 0
 
     def last_ms(self, state: bytes) -> int:
@@ -79,7 +79,7 @@ class Strategy:
         return FOREVER_MS
 
     def drop(self, state: bytes) -> bytes:
-        """Return a state that deletes the values in `state`, without affecting concurrent writes that it has not seen."""
+        """Return a tombstone for the values in `state`. It does not delete concurrent writes that are not in `state`."""
         raise NotImplementedError
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
@@ -98,8 +98,9 @@ _LAST_AT: Final = _HEAD.size - 8
 
 class LastWriterWins(Strategy):
     """
-    The strategy that keeps the value with the latest stamp. States start with their stamp, so they can be compared as
-    bytes.
+    The merge strategy that keeps the value with the latest timestamp.
+
+    Each encoded state starts with its timestamp, so states can be compared as bytes.
 
     A merge keeps the later `last_ms` of the two states. After that time, every value that a deletion has overridden has
     expired, so a replica may forget the deletion independently. If another replica still has the deletion and
@@ -154,7 +155,9 @@ _Values: TypeAlias = dict[tuple[int, int], bytes]  # (run, time) of a write -> i
 
 class Causal(Strategy):
     """
-    A strategy that stores each value with the stamp of its write, along with the latest stamp seen from each writer.
+    A merge strategy that detects concurrent writes.
+
+    It stores each value with the `Stamp` of its write, along with the latest stamp seen from each writer.
 
     When a value is missing from one side of a merge, that side has either not seen the write or has removed the value,
     and the seen stamps show which. A removal therefore needs no tombstone, and never removes a write that it has not
@@ -202,7 +205,11 @@ class Causal(Strategy):
         return _encode(_decode(state)[0], {})
 
     def put(self, state: bytes, new: Sequence[bytes], stamp: Stamp) -> bytes:
-        """Return `state` with its values replaced by `new`, or unchanged if `choose` prefers one of the existing values."""
+        """
+        Return `state` with its values replaced by `new`.
+
+        The "max" and "min" strategies return `state` unchanged if an existing value wins.
+        """
         seen, values = _decode(state)
         if self._choose is not None and self._choose([*new, *values.values()]) in values.values():
             return state
@@ -222,7 +229,7 @@ class Causal(Strategy):
         return _encode(seen, {dot: old for dot, old in values.items() if old != value})
 
     def values(self, state: bytes) -> list[bytes]:
-        """Return the distinct values in `state` in sorted order, or only the winner if the strategy has `choose`."""
+        """Return the distinct values in `state` in sorted order. The "max" and "min" strategies return only the winner."""
         found = sorted(set(_decode(state)[1].values()))
         return [self._choose(found)] if self._choose is not None and found else found
 
@@ -268,7 +275,12 @@ def _rank(value: bytes) -> tuple[int, Any, bytes]:
 # --- counters ---------------------------------------------------------------------------------------------
 
 _Counts: TypeAlias = dict[tuple[int, int], list[int]]
-"""(run, time of its first add) -> [time of its last add, sum of its adds, and the same two values at the last deletion]."""
+"""
+A counter's state for each writer, keyed by the writer's run id and the time of its first increment.
+
+Each value holds the time of the writer's last increment and its total, followed by the same two numbers as of the last
+deletion.
+"""
 
 TOTAL_MAX: Final = 2**63 - 1
 
@@ -317,8 +329,8 @@ class CounterStrategy(Strategy):
             QuotaExceeded: The writer's total would not fit into 64 bits.
         """
         counts = _decode_counts(state)
-        # Use this run's newest entry. It starts a new one after a deletion is forgotten, and others may still have the
-        # old one.
+        # Use this run's newest entry. A run starts a new entry after a tombstone is discarded, and other replicas may
+        # still have the old entry.
         writer = max((writer for writer in counts if writer[0] == stamp.run), default=(stamp.run, stamp.time))
         mine = counts.setdefault(writer, [0, 0, 0, 0])
         mine[:2] = stamp.time, mine[1] + amount

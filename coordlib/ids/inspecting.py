@@ -36,8 +36,8 @@ class IdInfo:
         """
         The worker number without its data centre bits.
 
-        This is what Twitter calls the worker and Discord the process. It equals `worker` if the layout has no data
-        centre bits.
+        Twitter calls this number the worker, and Discord calls it the process. It equals `worker` if the layout has no
+        data centre bits.
         """
         return self.worker & ((1 << self.layout.worker_bits - self.layout.datacenter_bits) - 1)
 

@@ -211,7 +211,11 @@ class Layout:
 
 
 DEFAULT: Final = Layout(time_bits=41, sequence_bits=12, worker_bits=10, name="default")
-"""41 bits of 1 ms | 12 sequence | 10 worker: 1,024 workers with 4,096 ids a millisecond each, until 2094."""
+"""
+The default layout: 41 bits of milliseconds, 12 bits of sequence number and 10 bits of worker number.
+
+It allows 1,024 workers to mint 4,096 ids per millisecond each, until 2094.
+"""
 
 TWITTER: Final = Layout(
     time_bits=41,
@@ -222,7 +226,11 @@ TWITTER: Final = Layout(
     datacenter_bits=5,
     name="twitter",
 )
-"""41 ms | 5 data centre | 5 worker | 12 sequence, since 2010-11-04. Source: twitter-archive/snowflake, IdWorker."""
+"""
+Twitter's layout: 41 bits of milliseconds since 2010-11-04, 5 of data centre, 5 of worker and 12 of sequence number.
+
+Source: twitter-archive/snowflake, IdWorker.
+"""
 
 DISCORD: Final = Layout(
     time_bits=41,
@@ -234,7 +242,9 @@ DISCORD: Final = Layout(
     name="discord",
 )
 """
-42 ms | 5 worker | 5 process | 12 increment, since 2015. `datacenter` is Discord's worker, `worker` its process.
+Discord's layout: 42 bits of milliseconds since 2015, 5 of worker, 5 of process and 12 of increment.
+
+In an `IdInfo`, `datacenter` is Discord's worker, and `worker_in_datacenter` is Discord's process.
 
 The 42nd bit of time is bit 63, which coordlib never sets. So this layout ends in 2084, earlier than Discord's own.
 Source: Discord's developer documentation, "Snowflakes".
@@ -249,7 +259,7 @@ INSTAGRAM: Final = Layout(
     name="instagram",
 )
 """
-41 ms | 13 shard | 10 sequence, since 2011-08-24.
+Instagram's layout: 41 bits of milliseconds since 2011-08-24, 13 of shard and 10 of sequence number.
 
 The 41st bit of time is bit 63, which coordlib never sets. So this layout ends in 2046, earlier than Instagram's own.
 
@@ -264,10 +274,18 @@ SONYFLAKE: Final = Layout(
     epoch_ms=1_409_529_600_000,
     name="sonyflake",
 )
-"""39 bits of 10 ms | 8 sequence | 16 machine, since 2014-09-01, until 2188. Source: sony/sonyflake."""
+"""
+The Sonyflake layout: 39 bits of time in 10 ms units, 8 bits of sequence number and 16 bits of machine number.
+
+It starts on 2014-09-01 and lasts until 2188. Source: sony/sonyflake.
+"""
 
 JS53: Final = Layout(time_bits=37, sequence_bits=8, worker_bits=8, unit_ms=10, name="js53")
-"""37 bits of 10 ms | 8 sequence | 8 worker, until 2068. Ids stay below 2**53, so JavaScript represents them exactly."""
+"""
+A layout whose ids stay below 2**53, so that JavaScript can represent them exactly.
+
+It has 37 bits of time in 10 ms units, 8 bits of sequence number and 8 bits of worker number, and lasts until 2068.
+"""
 
 LAYOUTS: Final = {layout.name: layout for layout in (DEFAULT, TWITTER, DISCORD, INSTAGRAM, SONYFLAKE, JS53)}
 """The preset layouts, keyed by name."""

@@ -85,7 +85,7 @@ class MinterInfo:
     Attributes:
         worker: The worker number of the last `install()`, or None if there has been none.
         from_unit, until_unit: The start (inclusive) and the end (exclusive) of the window.
-        now_unit: The current id time, which may lie outside the window.
+        now_unit: The current time unit on the minter's clock, which may lie outside the window.
         borrowed: The number of time units that were used early.
         regressions: The number of times that the clock stepped back.
         waits: The number of times that minting had to wait for the clock.
@@ -167,7 +167,11 @@ _Publish = Callable[[Iterator[int], int], None]
 
 
 def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic."""
+    """
+    Return lock-free `mint` and `publish` functions, for interpreters on which a call into C is atomic.
+
+    `mint` takes the next id from a reserved range, and `publish` replaces that range and its deadline.
+    """
     fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO
@@ -313,10 +317,10 @@ class Minter:
 
     def install(self, worker: int, from_unit: int, until_unit: int, now_unit: int) -> None:
         """
-        Switch to a new window, the units [from_unit, until_unit) of `worker`, and discard the rest of the previous one.
+        Start minting ids as `worker` in the time window [from_unit, until_unit), abandoning any previous window.
 
-        The window must have been granted exclusively to this process. Id time is set to `now_unit`, or to `from_unit`
-        if that is later. This does nothing after `revoke()`, or in a forked child without `on_forked`.
+        The window must have been granted exclusively to this process. The minter's clock is set to `now_unit`, or to
+        `from_unit` if that is later. This does nothing after `revoke()`, or in a forked child without `on_forked`.
 
         Raises:
             UsageError: The worker number or the units are outside the range of the layout.
@@ -343,10 +347,11 @@ class Minter:
 
     def extend(self, until_unit: int, now_unit: int) -> None:
         """
-        Extend the window to `until_unit`, and set id time to `now_unit`. The window is never shortened.
+        Extend the time window to `until_unit`, and adjust the minter's clock towards `now_unit`.
 
-        If id time was behind, it jumps forward immediately. If it was ahead, it moves back by at most a quarter of
-        `max_ahead_ms`, so that minting does not have to wait. This does nothing after `revoke()` or in a forked child.
+        The window is never shortened. If the clock was behind, it jumps forward immediately. If it was ahead, it moves
+        back by at most a quarter of `max_ahead_ms`, so that minting does not have to wait. This does nothing after
+        `revoke()` or in a forked child.
 
         Raises:
             UsageError: No window has been installed.
@@ -370,8 +375,9 @@ class Minter:
 
     def retry_renewal(self, after_ms: int = 0) -> None:
         """
-        Arrange for `on_renewal_due` to be called again by the first mint after `after_ms`. Use this when a renewal
-        fails.
+        Schedule another attempt to renew the time window after a failure.
+
+        `on_renewal_due` is called again by the first mint after `after_ms` milliseconds.
         """
         self._run_locked(self._retry_renewal, after_ms // self.layout.unit_ms)
 
@@ -456,15 +462,18 @@ class Minter:
     @property
     def block_max(self) -> int:
         """
-        The largest count that `mint_many()` accepts: the ids in `max_ahead_ms`, or in one unit if the layout never
-        borrows.
+        The largest count that `mint_many()` accepts.
+
+        This is the number of ids that the layout provides in `max_ahead_ms`, or in one time unit if the layout has
+        `on_overflow="wait"`.
         """
         return self._block_max
 
     def mint_many(self, count: int) -> Sequence[int]:
         """
-        Return `count` new consecutive ids, as a `range` if the worker is in the lowest bits and as an `IdBlock`
-        otherwise.
+        Return `count` new consecutive ids.
+
+        The result is a `range` if the layout has the worker number in its lowest bits, and an `IdBlock` otherwise.
 
         Either all of the ids are minted or none are. They are larger than every id that was returned before this call
         started. The call takes little longer than `mint`.
@@ -485,7 +494,12 @@ class Minter:
             self._handle_need(outcome)
 
     def _refill(self) -> None:
-        """Publish a new chunk of ids. If none is available, call `on_exhausted` or raise the reason."""
+        """
+        Reserve the next range of ids for `mint` to hand out.
+
+        If that fails, pass a `NeedsWindow` or `NeedsWait` to `on_exhausted` if that callback is set, and otherwise
+        raise the error.
+        """
         outcome = self._run_locked(self._next_chunk)
         if outcome is not None:
             self._handle_need(outcome)
@@ -496,7 +510,7 @@ class Minter:
         self._on_exhausted(need)
 
     def _run_locked(self, step: Callable[[Unpack[_Arguments]], _T], *arguments: *_Arguments) -> _T:
-        # Detects forks that bypass the hooks; `mint` cannot afford this, so we check per chunk.
+        # Detect forks that bypass the fork hooks. This is too slow to do for every id, so it is done once per chunk.
         fork.process()
         with self._lock:
             # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
@@ -653,7 +667,7 @@ class Minter:
         return self._base_ns + (unit - self._base_unit) * self._unit_ns
 
     def _deadline_ns(self) -> int:
-        """Return the reading of the fast clock at which the current chunk's time unit ends."""
+        """Return the `fast_clock_ns` time at which the currently reserved ids expire, because their time unit ends."""
         return self._latest_fast_ns + self._start_ns(self._chunk_unit + 1) - self._latest_ns
 
     def _set_time(self, base_unit: int, base_ns: int) -> None:

@@ -39,7 +39,7 @@ def standalone(
     Args:
         worker: A number from 0 to `layout.workers - 1` that no other running process uses.
         clock: The wall clock, in nanoseconds since 1970. It is only read once, during this call.
-        elapsed: A monotonic clock in nanoseconds, with any origin. It is used to advance id time.
+        elapsed: A monotonic clock in nanoseconds, with any origin. It is used to advance the timestamps in ids.
 
     Raises:
         UsageError: `worker` is out of range, or the clock is before the layout's epoch.
@@ -121,5 +121,5 @@ class StandaloneIds:
         return inspect(number, self.layout)
 
     def info(self) -> MinterInfo:
-        """Return the generator's counters."""
+        """Return a snapshot of the generator's state and statistics, such as how often it had to wait for the clock."""
         return self._minter.info()

@@ -119,8 +119,9 @@ def uuid7() -> uuid.UUID:
 
 def uuid7_time(value: uuid.UUID) -> datetime:
     """
-    Return the time (UTC, in whole milliseconds) at which a version 7 UUID was generated, according to its creator's
-    clock.
+    Return the time at which a version 7 UUID was generated.
+
+    The time is in UTC with millisecond precision, and comes from the clock of the machine that generated the UUID.
 
     Raises:
         UsageError: `value` is not a version 7 UUID, or its time is after the year 9999.

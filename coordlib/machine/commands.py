@@ -12,10 +12,10 @@ The declaration and encoding of commands, queries, log entries and replies.
 The state machine decodes the bytes and calls the function. The function's annotations define which values are accepted,
 and the role is the lowest that may send the command.
 
-Disk: a command's number and arguments never change. A command that needs different arguments gets a new number. If a
-member finds an unknown number in the log, it stops before applying that entry.
+Commands are stored on disk, so a command's number and arguments must never change. A command that needs different
+arguments gets a new number. If a member finds an unknown number in the log, it stops before applying that entry.
 
-Disk: a log entry's data consists of the 33-byte header ``>BQQQQ`` (format version, elapsed time in ms, session,
+On disk, a log entry's data consists of the 33-byte header ``>BQQQQ`` (format version, elapsed time in ms, session,
 sequence, acknowledged), followed by the command.
 """
 
@@ -55,7 +55,7 @@ class KeyRole(IntEnum):
     """
     The permissions that a key grants. Each role includes the lower ones. See docs/operate/security.md.
 
-    Wire: the numbers are part of every client key.
+    These numbers are embedded in every client key, so they must not change.
     """
 
     READ_ONLY = 1
@@ -237,7 +237,7 @@ Guard: TypeAlias = "tuple[bytes, int] | None"
 """A lock name and a fencing token. A guarded command fails with `LockLost` unless a holder of the lock has that token."""
 
 Part: TypeAlias = tuple[Any, ...]
-"""A number followed by arguments, for inclusion in a transaction. It is built by `Declared.part`, and decodes to a list."""
+"""A call as a tuple of the method's number and its arguments. `Declared.part` builds it, and decoding turns it into a list."""
 
 Reply: TypeAlias = tuple[Any, ...]
 """The results of a command or query."""
@@ -247,7 +247,12 @@ KeyBounds: TypeAlias = tuple[bytes, bytes | None]
 
 Keys: TypeAlias = KeyBounds | frozenset[bytes] | None
 Topics: TypeAlias = dict[object, Keys]
-"""The changes that a caller is waiting for, as a mapping from each topic to its relevant keys, or to None for any key."""
+"""
+The changes that can wake a waiting query.
+
+A topic identifies something that can change, such as a map or a stream. Each topic maps to the keys that the query is
+interested in, or to None if any change is relevant.
+"""
 
 
 class Declared(Generic[P, R]):
@@ -279,7 +284,7 @@ class Declared(Generic[P, R]):
         self.kind = owner
 
     def part(self, *args: P.args, **kwargs: P.kwargs) -> Part:
-        """Return this method's number followed by the given arguments, for inclusion in a transaction."""
+        """Return a call to this method as a `(number, *arguments)` tuple, which can be embedded in a transaction."""
         if len(args) == len(self.checks):
             return (self.number, *args)
         values = {**self._defaults, **kwargs}
@@ -307,14 +312,20 @@ class Command(Declared[P, Reply]):
     check: Callable[..., None] | None = None
 
     def encode_guarded(self, guard: Guard, /, *args: P.args, **kwargs: P.kwargs) -> bytes:
-        """Encode a call like `encode`, but make the command fail unless `guard` still holds when it is applied."""
+        """
+        Encode a call that is executed only if the lock named in `guard` is still held with the guard's fencing token.
+
+        If `guard` is None, this is the same as `encode`.
+        """
         part = self.part(*args, **kwargs)
         return encode_interruptibly(part if guard is None else (guard, *part))
 
     def before_append(self, function: F) -> F:
         """
-        Register the decorated function as a read-only check that can reject the command before it is appended to the
-        log.
+        Register the decorated function as this command's preliminary check.
+
+        The check runs before the command is appended to the log. It may raise an error to reject the command, but it
+        must not change the state.
         """
         self.check = function
         return function
@@ -327,8 +338,8 @@ class Query(Declared[P, Reply]):
     Attributes:
         role: The lowest role that may send the query.
         is_pending: A predicate that is true while a waiting caller must keep waiting, or None if the query never waits.
-        topics: A function of the query's arguments that returns the `Topics` in `Context.news` that can end the wait.
-            If None, any log entry can end it.
+        topics: A function that takes the query's arguments and returns the changes that can wake the caller (see
+            `Topics`). If None, any log entry can wake the caller.
     """
 
     role: KeyRole
@@ -341,7 +352,7 @@ class Query(Declared[P, Reply]):
         return function
 
     def waits_for(self, function: F) -> F:
-        """Register the decorated function as the source of the topics whose changes can wake a waiting caller."""
+        """Register the decorated function, which returns the changes that can wake a caller waiting on this query."""
         self.topics = function
         return function
 
@@ -396,9 +407,10 @@ def condition(number: int) -> Callable[[Callable[Concatenate[K, P], bool]], Decl
 
 def write(number: int) -> Callable[[Callable[Concatenate[K, Any, P], None]], Declared[P, None]]:
     """
-    Return a decorator that registers a method as a write that transactions can make. `number` identifies it in the log.
+    Return a decorator that registers a method as the transaction write with this number.
 
-    The method adds to the pending changes, which it receives as its first argument. See `Kind.change`.
+    The method receives the transaction's pending changes as its first argument, and adds its own change to them.
+    `Kind.change` applies the changes if the transaction commits.
     """
 
     def declare(function: Callable[Concatenate[K, Any, P], None]) -> Declared[P, None]:
@@ -408,7 +420,7 @@ def write(number: int) -> Callable[[Callable[Concatenate[K, Any, P], None]], Dec
 
 
 def _declared(known: dict[int, D], items: Any, limits: Limits) -> D:
-    """Look up the declaration whose number is `items[0]`, validate the remaining items as its arguments, and return it."""
+    """Validate a decoded `[number, *arguments]` call, and return the declaration in `known` that has that number."""
     if type(items) is not list or not items or type(items[0]) is not int:
         raise malformed("not an array that begins with a number")
     declared = known.get(items[0])

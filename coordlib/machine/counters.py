@@ -62,10 +62,7 @@ class Counters(Kind):
 
     @write(3)
     def increase(self, changes: dict[bytes, int], name: Name, amount: Int) -> None:
-        """
-        Add `amount` to a counter within a transaction. This needs no condition, so concurrent additions do not
-        conflict.
-        """
+        """Add `amount` to a counter within a transaction. Concurrent additions do not conflict with each other."""
         changes[name] = changes.get(name, self._value(name)) + amount
 
     @write(4)

@@ -20,7 +20,11 @@ _URGENT, _TIME, _SESSION = 0, 1, 2
 
 
 class ExpiryEntry(NamedTuple):
-    """The expiry of the value that was written to a key at `revision`. The entry is obsolete if the key has changed since."""
+    """
+    The deadline or session that limits a key's lifetime.
+
+    The entry applies to the value written at `revision`, and is obsolete if the key has been written again since.
+    """
 
     revision: int
     deadline_ms: int  # in elapsed time, or 0 for no deadline
@@ -102,7 +106,11 @@ class ExpiryIndex:
         return [place[len(prefix) :] for place in places if place.startswith(prefix)]
 
     def due(self, now_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
-        """Return (map name, key) for up to `limit` keys whose ttl has expired, with urgent maps first."""
+        """
+        Return (map name, key) for up to `limit` keys whose TTL has expired.
+
+        Keys in the maps that were passed to the constructor as `urgent` come first.
+        """
         due = [self._places(_ORDER.pack(kind, 0), _ORDER.pack(kind, now_ms + 1)) for kind in (_URGENT, _TIME)]
         return list(islice(chain(*due), limit))
 

@@ -1,4 +1,4 @@
-"""The commands, conditions and writes that a member supports, which members of different versions compare."""
+"""Feature sets, which let members that run different versions check that they can all apply a command."""
 
 from __future__ import annotations
 

@@ -6,7 +6,8 @@ every number that the cluster could have issued, and records the range as a *gap
 inside a gap has seen writes that no longer exist.
 
 A gap is `[kept, resumed]`, where `kept` is the last number in the backup and `resumed` is the number just before the
-first new one. Both refer to the same state, and the numbers between them are lost. Gaps are kept in ascending order.
+first new one. The state is the same at `kept` and at `resumed`, and the numbers between them are lost. Gaps are kept in
+ascending order.
 """
 
 from typing import TypeAlias
@@ -20,7 +21,7 @@ Gaps: TypeAlias = list[list[int]]
 
 def check_not_lost(gaps: Gaps, what: str, number: int) -> None:
     """
-    Check that a number supplied by an application was not lost in a restore.
+    Check that a revision or position supplied by an application was not lost when a backup was restored.
 
     Args:
         what: Either "revision" or "position", for use in the error message.
@@ -42,7 +43,7 @@ def check_not_lost(gaps: Gaps, what: str, number: int) -> None:
 
 
 def without_gaps(gaps: Gaps, number: int) -> int:
-    """Count the numbers up to and including `number` that were not skipped by a gap."""
+    """Convert a revision or position to consecutive numbering, by subtracting the numbers that restores have skipped."""
     skipped = 0
     for kept, resumed in gaps:
         skipped += max(0, min(number, resumed) - kept)
@@ -50,7 +51,11 @@ def without_gaps(gaps: Gaps, number: int) -> int:
 
 
 def with_gaps(gaps: Gaps, count: int) -> int:
-    """Return the lowest number for which `without_gaps` returns `count`."""
+    """
+    Convert a consecutive number back to a revision or position.
+
+    The result is the lowest number for which `without_gaps` returns `count`.
+    """
     number = count
     for kept, resumed in gaps:
         if number > kept:

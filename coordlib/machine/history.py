@@ -30,8 +30,10 @@ __all__ = [
 
 ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
 """
-One change: its revision, date in ms, key, new record, old record (None if the key was absent), the number of the key's
-previous change, and the elapsed time in ms.
+One change to a map.
+
+The fields are the revision, the date in ms, the key, the new record, the old record (None if the key was absent), the
+serial number of the key's previous change, and the elapsed time in ms.
 """
 
 # The measured memory cost of a change, excluding its key and old record.
@@ -54,12 +56,13 @@ class History:
 
     Args:
         compacted: The revision at or before which changes are missing or incomplete.
-        changes_max: The number of changes to keep, or 0 to keep none. A surplus is dropped in batches.
+        changes_max: The number of changes to keep, or 0 to keep none. Older changes are dropped in batches, so the
+            history can temporarily hold more.
         age_ms_max: How long to keep changes, in elapsed time.
 
     Attributes:
         count: The number of changes currently kept.
-        count_due: The count at which surplus changes are dropped.
+        count_due: The value of `count` at which the next batch of old changes is dropped.
         size_bytes: The total size of the keys and replaced records, plus `CHANGE_OVERHEAD_BYTES` per change.
     """
 
@@ -142,8 +145,9 @@ class History:
 
     def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
         """
-        Yield the changes after `revision` with start <= key < stop, oldest first. A `stop` of None means no upper
-        bound.
+        Yield the changes made after `revision` to keys with start <= key < stop, oldest first.
+
+        If `stop` is None, the range has no upper bound.
         """
         if revision >= self.revision:
             return
@@ -177,7 +181,7 @@ class History:
         return any(self._last.get(keys[place], -1) >= first for place in range(bisect_left(keys, start), end))
 
     def first_after(self, revision: int) -> int:
-        """Return the number that identifies the first change after `revision`."""
+        """Return the serial number of the first change after `revision`, for use with `take`."""
         return self._shift + bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
     def take(self, first: int, end: int) -> list[ChangeFields] | None:
@@ -187,17 +191,17 @@ class History:
 
     @property
     def end(self) -> int:
-        """The number that the next change will be given."""
+        """The serial number that the next change will be given."""
         return self._shift + len(self._changes)
 
     def versions(
         self, key: bytes, present: bytes | None, at: int | None = None
     ) -> Iterator[tuple[int | None, int | None, bytes | None]]:
         """
-        Yield (revision, date in ms, record) for each version of `key`, newest first. The record is None if the key was
-        absent.
+        Yield (revision, date in ms, record) for each version of `key`, newest first.
 
-        The last item is the version that the oldest retained change replaced, so its revision and date are None.
+        The record is None if the key was absent. The last item is the key's state before the retained history begins,
+        and has None as its revision and date.
 
         Args:
             present: The key's current record in the map.
@@ -219,8 +223,9 @@ class History:
 
     def due_ms(self) -> int | None:
         """
-        Return the elapsed time at which changes should next be dropped: 0 if there are too many, or None if there are
-        none.
+        Return the elapsed time at which `drop_due` should next be called.
+
+        Return 0 if the history already holds too many changes, or None if it is empty.
         """
         if self.count >= self.count_due:
             return 0
@@ -335,10 +340,7 @@ class HistoryView:
         self._changes = changes
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """
-        Yield the history as lists of [key, record, key, record, ...], starting a new list once one reaches
-        `CHUNK_BYTES`.
-        """
+        """Yield the history as [key, record, key, record, ...] lists of roughly `CHUNK_BYTES` each."""
         chunk = [b"", self._header]
         size = 0
         for revision, date_ms, key, _, old, _, elapsed_ms in self._changes:
@@ -356,6 +358,10 @@ class HistoryView:
 
 
 def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
-    """Split a page from `Maps.changes` into the rows of complete log entries and those of an entry that is cut short."""
+    """
+    Split a page from `Maps.changes` into the rows with revisions up to and including `up_to`, and the remaining rows.
+
+    The remaining rows belong to a log entry whose changes continue on the next page.
+    """
     end = bisect_right(rows, up_to, key=itemgetter(1))
     return rows[:end], rows[end:]

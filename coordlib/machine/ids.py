@@ -10,9 +10,9 @@ regardless of clocks, pauses, partitions, forks and restarts. The date only dete
 reassigned.
 
 A lease outlives the session that requested it, so that minting can continue without contact with the cluster. It lasts
-until it expires, is returned, or is revoked by a skip. If its window had to begin later than the current date, the
-lease's clock is the date plus an *offset*. A renewal therefore grants a full window even when ids are running ahead
-after a skip.
+until it expires, is returned, or is revoked by `IdWindows.skip` after a restore. If its window had to begin later than
+the current date, the lease's clock is the date plus an *offset*. A renewal therefore grants a full window even when ids
+are running ahead after a skip.
 
 If the date is corrected backwards, existing windows do not move. A worker whose window is left *stranded* far in the
 future stays with its holder, whose ids must keep increasing. Other processes receive it only if no other worker is
@@ -45,7 +45,7 @@ from coordlib.machine.table import BytesTable
 __all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "GeneratorLayout", "IdWindows"]
 
 DEFAULT_EPOCH_MS = 1_735_689_600_000
-"""The epoch used when a layout specifies 0: 2025-01-01T00:00Z. Disk: must never change, because log replay depends on it."""
+"""The epoch used when a layout specifies 0: 2025-01-01T00:00Z. Log replay depends on it, so it must never change."""
 
 HISTORY_MAX = 8  # windows remembered per worker, including the current one
 # A floor mistakenly given in microseconds would exhaust the ids permanently.
@@ -87,7 +87,7 @@ class GeneratorLayout(NamedTuple):
     """
     The replicated part of a generator's layout, which defines how the bits of an id are arranged.
 
-    Disk: the order of the fields is part of the command and snapshot formats.
+    The fields are stored in commands and snapshots, so their order must not change.
     """
 
     time_bits: int
@@ -123,7 +123,11 @@ class GeneratorLayout(NamedTuple):
 
 
 class _Worker(NamedTuple):
-    """The record of a worker number that has been leased. Disk: the order of the fields is part of the snapshot format."""
+    """
+    The latest lease and recent time windows of one worker number.
+
+    The fields are stored in snapshots, so their order must not change.
+    """
 
     lease: int
     offset: int  # the number of units by which the lease's clock is ahead of the date
@@ -251,7 +255,7 @@ class IdWindows(Kind):
             self._generators[name] = generator
             self.layouts.put(name, encode(tuple(wanted)))
         self.last_lease += 1
-        # Subtract 1 because both are rounded.
+        # Subtract 1 because `begin` and `now` are both rounded to whole units.
         self.ahead_ms = max(self.ahead_ms, (begin - now - 1) * wanted.unit_ms)
         window = (begin, until, self.context.owner_of(self.context.session))
         held = _Worker(self.last_lease, begin - now, False, [*windows[1 - HISTORY_MAX :], window])
@@ -268,11 +272,14 @@ class IdWindows(Kind):
     @command(49, KeyRole.CLIENT)
     def renew(self, name: Name, worker: Uint, lease: Uint, window_ms: WindowMs, id_unit: Uint = 0) -> Reply:
         """
-        Extend a lease's window, and reply with its new end and the lease clock's current unit. A window never shrinks.
+        Extend the time window in which a lease may generate ids. The window never shrinks.
+
+        Reply with the new end of the window and the current time on the lease's clock, both in time units.
 
         Args:
-            id_unit: The time unit of the holder's ids. A stranded lease uses it as its clock, up to `SKIP_MS_MAX`
-                beyond the end of its window.
+            id_unit: The time unit that the holder's ids have reached. If the date has moved backwards and left the
+                window far in the future, the window is extended from this unit instead of from the date. The value is
+                capped at `SKIP_MS_MAX` beyond the end of the window.
 
         Raises:
             NotHolder: The lease is no longer valid, or the worker has been leased again.
@@ -302,7 +309,7 @@ class IdWindows(Kind):
         """
         generator, key, held = self._held(name, worker, lease)
         begin, until, owner = held.windows[-1]
-        # Only the first return counts, because a second one with a lower mark must not free time that was used.
+        # Only the first return counts, because a second one with a lower `used_until` must not free time that was used.
         if not held.is_returned:
             until = max(begin, min(until, used_until))
             held.windows[-1] = (begin, until, owner)
@@ -355,7 +362,11 @@ class IdWindows(Kind):
 
     @query(49, KeyRole.READ_ONLY)
     def owner(self, name: Name, worker: Uint, unit: Uint) -> Reply:
-        """Reply with the owner of `worker` at time `unit`, or None if that is not within its last `HISTORY_MAX` windows."""
+        """
+        Reply with the name of the owner that held the lease on `worker` at time `unit`.
+
+        The name is None if that time is not in any of the worker's last `HISTORY_MAX` windows.
+        """
         record = self.workers.get(_key(name, worker))
         if record is not None:
             for begin, until, owner in _decoded(record).windows:
@@ -365,7 +376,11 @@ class IdWindows(Kind):
 
     @query(50, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """List generators by name. Reply with [name, layout, workers ever used] rows, whether more follow, and `lead_ms`."""
+        """
+        List the id generators in order of name.
+
+        Reply with [name, layout, workers ever used] rows, whether more rows follow, and the result of `lead_ms`.
+        """
         limit = max(1, min(limit, _GENERATORS_SHOWN))
         names = sorted([name for name in self._generators if after is None or name > after])
         rows = [
@@ -417,10 +432,10 @@ class IdWindows(Kind):
 
     def lead_ms(self) -> int:
         """
-        Return an upper bound on how far any lease's clock can get ahead of the date, starting from the current state.
+        Return an upper bound on how far the timestamps in new ids can run ahead of the date, in ms.
 
-        The bound holds until the next skip or the next correction of the date. A restore adds it to the time that it
-        skips.
+        The bound holds until the next `skip` command or the next correction of the date. When a backup is restored,
+        this margin is added to the period that is skipped.
         """
         lead_ms = max(0, self.floor_ms - self.context.date_ms - self.ahead_ms)
         for generator in self._generators.values():
@@ -431,10 +446,7 @@ class IdWindows(Kind):
         return self.ahead_ms + lead_ms
 
     def _is_stranded(self, layout: GeneratorLayout, units_left: int) -> bool:
-        """
-        Return True if a lease has more time left than could have been granted, which means that the date has moved
-        back.
-        """
+        """Return True if a lease has more time left than the longest window allows, a sign that the date has moved back."""
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
 
     def _choose(self, name: bytes, generator: _Generator, now: int) -> int:

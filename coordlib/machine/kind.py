@@ -45,7 +45,9 @@ class EventSource(Protocol):
 
     def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
         """
-        Read consecutive events starting at `position`, which must exist. The first is returned even if it is too large.
+        Read consecutive events starting at `position`, which must exist.
+
+        At least one event is returned, even if it exceeds `size_bytes_max`.
 
         Raises:
             EventUnavailable, EventDamaged: The first event is damaged.
@@ -71,8 +73,8 @@ class Context(Space):
         leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
         news: The changes since the node last checked, as a mapping from each topic (see `Query.topics`) to its changed
             keys in any order. It is None if no query is waiting.
-        quiet: The point up to which the current query has waited without any relevant change. The query therefore
-            misses nothing if earlier changes have been dropped.
+        quiet: The revision and position up to which the current query is known to have no relevant changes. The query
+            can resume from this point even if older changes have been dropped.
         events: The events that earlier commands appended. For queries only.
         contacts: Returns the address that this member uses for each member, and whether that member responds. For
             queries only.
@@ -84,8 +86,8 @@ class Context(Space):
         withdraw: Ensures that an earlier request of the current session is rejected if it arrives later.
         check_guard: Raises `LockLost` unless a holder of the lock has the given token. `Locks` provides this and the
             next two functions.
-        pin: Takes valid guards, a gtid and its prepared branches. The guarded locks are not granted to other callers
-            until each branch has been unpinned.
+        pin: Takes valid (lock, token) pairs, a gtid and its prepared branches. The locks are not granted to other
+            callers until `unpin` has been called for each branch.
         unpin: Takes the gtid and the name of a branch that has finished.
     """
 
@@ -123,7 +125,11 @@ class Context(Space):
         return self.now_ms + self.date_offset_ms
 
     def present_ms(self) -> int:
-        """Return the elapsed time for a query. On the leader it advances even while nothing is logged."""
+        """
+        Return the cluster's elapsed time in ms, for use in queries.
+
+        The leader reads its running clock. Other members return the time of the last applied command.
+        """
         return self.now_ms if self.leader_clock is None else self.leader_clock()
 
     def check_room(self, growth_bytes: int) -> None:
@@ -145,7 +151,7 @@ class Kind:
     A subclass declares its commands, queries, and transaction conditions and writes with the decorators in `commands`.
     Each of these methods must perform all its checks before changing anything, and must depend only on the log.
 
-    Disk: the class names, and the names in `FIELDS` and `TABLES`, are stored in snapshots.
+    The class names, and the names in `FIELDS` and `TABLES`, are stored in snapshots and must not change.
 
     Attributes:
         FIELDS: The names of attributes that are stored whole in a snapshot. These are numbers, or small lists or dicts
@@ -187,11 +193,11 @@ class Kind:
         """Close the local cursors that have been idle since the given elapsed time, or all cursors if it is None."""
 
     def counters(self) -> dict[str, int]:
-        """Return statistics about this kind of state, under stable names."""
+        """Return statistics about this part of the state, keyed by stable metric names."""
         return {}
 
     def usage(self) -> dict[str, int]:
-        """Return the current usage of each of this kind's limits, keyed by the limit's name in `quotas.REMEDIES`."""
+        """Return how much of each quota this part of the state uses, keyed by the limit's name in `quotas.REMEDIES`."""
         return {}
 
     def check_invariants(self) -> None:

@@ -20,7 +20,11 @@ RESERVED_MAPS = frozenset(
     b"coordlib." + name
     for name in b"barrier consumers election group latch lease once_per projections".split()
 )
-"""The maps used for coordination. Each is guaranteed `reserve_size_bytes`, and does not count towards `maps_max`."""
+"""
+The maps that coordlib's own coordination primitives use.
+
+Each is guaranteed `reserve_size_bytes` of space, and does not count towards `maps_max`.
+"""
 
 
 class Limits(NamedTuple):
@@ -30,8 +34,8 @@ class Limits(NamedTuple):
     There is no limit on the total size of all sessions' replies. An idle session acknowledges its last reply only with
     its next request, so with such a limit a few idle sessions could block all the others.
 
-    Disk: the order of the fields is part of the snapshot format, so new fields go at the end. Defaults must never
-    change, because a snapshot that predates a limit is given its default.
+    The order of the fields is part of the snapshot format, so new fields go at the end. Defaults must never change,
+    because a snapshot that predates a limit is given its default.
     """
 
     name_size_bytes_max: int = 256  # of maps, locks, owners, ...
@@ -66,9 +70,9 @@ class Limits(NamedTuple):
     # Across all maps, and separate from `state_size_bytes_max`. The largest history is trimmed first.
     history_size_bytes_max: int = 16 * 1024 * 1024
     history_changes_max: int = 100_000  # per map, unless the map has its own settings
-    history_age_ms_max: int = 24 * 60 * 60 * 1000  # likewise
+    history_age_ms_max: int = 24 * 60 * 60 * 1000  # per map, unless the map has its own settings
     session_keys_max: int = 4096  # ephemeral keys per session; doubled for writes to `RESERVED_MAPS`
     append_events_max: int = 4096  # in one append to a stream
-    # The space that each of `RESERVED_MAPS` may use even in a full state, and that the largest map must leave for the
-    # others.
+    # Each of `RESERVED_MAPS` may use this much space even when the state is full. The largest map must also leave this
+    # much space free for the other maps.
     reserve_size_bytes: int = 64 * 1024 * 1024

@@ -58,7 +58,7 @@ __all__ = [
 
 GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 
-# Disk: the next four constants affect the outcome of commands.
+# Log replay depends on the next four constants, so they must not change.
 SHARED: Final = (1 << 32) - 1
 NAMES_MAX: Final = 256
 DELAY_MS_MAX: Final = 3_600_000
@@ -95,7 +95,7 @@ _PLAIN: Final = Terms()
 
 
 class AcquisitionRecord:
-    """The state of one acquisition, shared by all the locks that it covers. Only `Locks` may modify it."""
+    """A request for one or more locks, either waiting or granted. Only `Locks` may modify it."""
 
     __slots__ = (
         "is_broken",
@@ -157,7 +157,7 @@ class LockState:
         return next(iter(self.waiters), None)
 
     def has_room(self, permits: int) -> bool:
-        """Return True if there are fewer holders than the smallest limit that any of them, or the new request, has set."""
+        """Return True if the lock can take another holder without exceeding `permits` or any current holder's limit."""
         return len(self.holders) < min([permits, *self.permits])
 
     def add(self, acquisition: AcquisitionRecord) -> None:
@@ -263,7 +263,7 @@ class Locks(Kind):
                     is_free = False
         if not is_free:
             if not wait:
-                return False  # the acquisition will be refused, and leaves nothing behind
+                return False  # the acquisition will be refused, so it uses no quota
             if waiting >= limits.lock_waiters_max:
                 raise exceeded("lock_waiters_max", limits.lock_waiters_max, waiting + 1)
         if self.acquisitions + len(names) > limits.acquisitions_max:
@@ -325,10 +325,10 @@ class Locks(Kind):
     @command(22, KeyRole.CLIENT)
     def seize(self, lock: Name) -> Reply:
         """
-        Take a lock away from its holders immediately, even though they may still be relying on it. Pins are ignored.
+        Take a lock away from its holders immediately, even though they may still be relying on it.
 
-        The former holders are remembered until they confirm, so that any later leader can notify them. Reply with
-        whether the lock was held, and the oldest holder's token.
+        This does not wait for prepared transactions that the lock guards. The former holders are remembered until they confirm
+        the loss, so that any later leader can notify them. Reply with whether the lock was held, and the oldest holder's token.
         """
         holders = self._holders(lock)
         self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
@@ -341,7 +341,9 @@ class Locks(Kind):
     @command(20, KeyRole.CLIENT)
     def revoke(self, lock: Name) -> Reply:
         """
-        Ask all holders to give up a lock, and cancel its lock delays. Reply with the newest holder's token, or 0.
+        Ask all holders to release a lock, and reply with the newest holder's token, or 0 if there is no holder.
+
+        Any lock delay left by an expired session is cancelled.
 
         Invariant: a live holder keeps the lock until it releases it, because only the holder can tell when it has
         stopped relying on the lock.
@@ -401,7 +403,11 @@ class Locks(Kind):
     def pin(
         self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]
     ) -> None:
-        """Pin the holders of the given guards, which must be valid, until each of `branches` has finished."""
+        """
+        Prevent the locks in `guards` from passing to new holders until all the given transaction branches have finished.
+
+        Each guard is a (lock, token) pair that must identify a current holder.
+        """
         holders = [self.check_guard(lock, token) for lock, token in guards]
         pinned = [[each.session, each.sequence] for each in holders]
         for resource, node, branch in branches:
@@ -412,7 +418,7 @@ class Locks(Kind):
             holder.pins += len(branches)
 
     def unpin(self, gtid: bytes, branch: bytes) -> None:
-        """Remove a finished branch's pins, and grant any locks that were blocked only by that branch."""
+        """Record that a transaction branch has finished, and grant any locks that were blocked only by that branch."""
         record = self.pins.delete(gtid + branch)
         for each in [] if record is None else self._pinned_by(record):
             each.pins -= 1
@@ -420,7 +426,11 @@ class Locks(Kind):
                 self._pass_on(each.names)
 
     def _pinned_by(self, record: bytes) -> list[AcquisitionRecord]:
-        """Return the acquisitions listed in a record of the `pins` table, omitting any that have been seized."""
+        """
+        Return the acquisitions that guard a prepared transaction branch, given the branch's record in the `pins` table.
+
+        Acquisitions that `seize` has removed are omitted.
+        """
         found = [self._by_session.get(session, {}).get(sequence) for session, sequence in decode(record)[-1]]
         return [each for each in found if each is not None]
 
@@ -445,7 +455,11 @@ class Locks(Kind):
 
     @query(18, KeyRole.READ_ONLY)
     def acquisition(self, lock: Name, session: Uint, sequence: Uint) -> Reply:
-        """Reply with an acquisition's state, token and place in the queue. A caller can wait until it leaves the queue."""
+        """
+        Reply with an acquisition's state, fencing token and place in the queue.
+
+        If this is run as a waiting query, the reply is delayed until the acquisition is no longer queued.
+        """
         found = self._find(lock, session, sequence)
         if found is None or found.until_ms:
             return AcquisitionState.NONE, 0, 0
@@ -488,7 +502,11 @@ class Locks(Kind):
 
     @query(19, KeyRole.READ_ONLY)
     def contenders(self, lock: Name) -> Reply:
-        """Reply with an [owner, state, token, ms held] row for each of a lock's first holders, and then its first waiters."""
+        """
+        List a lock's holders, followed by its waiters, up to `_CONTENDERS_SHOWN` of each.
+
+        Reply with [owner, state, token, ms held] rows.
+        """
         context, held = self.context, self.table.get(lock) or LockState()
         now_ms = context.present_ms()
         rows = [
@@ -519,12 +537,16 @@ class Locks(Kind):
 
     @query(22, KeyRole.READ_ONLY)
     def pinning(self, resources: Sequence[Text]) -> Reply:
-        """Reply with a [gtid, resource, node, branch] row for each of the oldest branches in `resources` that pin a lock."""
+        """
+        List the prepared transaction branches in `resources` that prevent a lock from passing to a new holder.
+
+        Reply with up to `_LOCKS_SHOWN` [gtid, resource, node, branch] rows, oldest first.
+        """
         rows = (decode(record)[:-1] for _, record in self.pins.items())
         return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
-        """Return the broken grants that `session` has not yet released, so that the leader can notify it again."""
+        """Return a notice for each revoked or seized lock that `session` has not yet released, for the leader to resend."""
         mine = self._by_session.get(session, {}).values()
         held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
         return held + [LockBroken(*row) for row in self.seized if row[0] == session]
@@ -629,8 +651,10 @@ class Locks(Kind):
 
     def _end(self, acquisition: AcquisitionRecord) -> bool:
         """
-        Remove an acquisition unless it is pinned. Return True if it was removed, in which case the caller must call
-        `_pass_on`.
+        Remove an acquisition from its locks, and return True if it was removed.
+
+        An acquisition that guards an unfinished transaction branch is only marked for later removal. After a removal,
+        the caller must call `_pass_on` to grant the locks to the next waiters.
         """
         session, sequence = acquisition.session, acquisition.sequence
         self._touch(acquisition)
@@ -649,7 +673,7 @@ class Locks(Kind):
         return True
 
     def _evict(self, acquisitions: list[AcquisitionRecord]) -> None:
-        """Remove acquisitions that were not released by their owners, and only then grant their locks to the next waiters."""
+        """End all the given acquisitions on behalf of their owners, then grant the freed locks to the next waiters."""
         for each in acquisitions:
             self._end(each)
             self.context.effects.append(LockWithdrawn(each.session, each.sequence))

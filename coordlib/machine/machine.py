@@ -9,7 +9,7 @@ A command is fully validated before it is appended (`check`), and again before i
 command produces an error reply, which is the same on every member. It never raises an exception, because an entry that
 did so would stop every member on every restart.
 
-Disk: replies are kept for retries, so error messages are part of the state too.
+Replies are stored so that retries can be answered, which makes error messages part of the persistent state too.
 """
 
 from __future__ import annotations
@@ -296,7 +296,7 @@ class Machine:
             self._errors += 1
             reply = encode_error(error)
         except Exception as error:
-            # Justification: whatever the exception is, the command may have been partly applied.
+            # Any other exception is fatal, because the command may have been partly applied.
             raise InvariantViolation(f"entry {index} could not be applied: {error!r}", index=index) from error
         if session:
             self.sessions.finish(session, sequence, reply)
@@ -319,7 +319,7 @@ class Machine:
 
         Args:
             leader_clock: Returns the elapsed time that the leader would log now. See `Context`.
-            quiet: The point up to which the query has waited without any relevant change. See `Context`.
+            quiet: The revision and position up to which the query is known to have no relevant changes. See `Context`.
         """
         self._context.leader_clock, self._context.quiet = leader_clock, quiet
         try:
@@ -358,7 +358,11 @@ class Machine:
         return MachineProgress(self.applied_index, self.kind(Streams).newest)
 
     def topics(self, query: bytes) -> Topics:
-        """Return the topics whose changes can wake a query for which `wait_condition` has returned None."""
+        """
+        Return the changes that can wake a waiting query, such as writes to a range of keys (see `Topics`).
+
+        Call this only after `wait_condition` has returned None for the query.
+        """
         declared, args = decode_query(query, self.limits)
         if declared.topics is None:
             return {None: None}
@@ -366,7 +370,9 @@ class Machine:
 
     @property
     def news(self) -> dict[object, list[bytes]] | None:
-        """The changes recorded for waiting queries (see `Context.news`). The reader is responsible for resetting it."""
+        """
+        The recent changes that may wake waiting queries (see `Context.news`). The caller must reset this after reading it.
+        """
         return self._context.news
 
     @news.setter
@@ -379,7 +385,7 @@ class Machine:
 
     @property
     def counters(self) -> dict[str, int]:
-        """Statistics about this machine's content and activity, under stable names. Some are local to this member."""
+        """Statistics about the state machine, keyed by stable metric names. Some values differ between members."""
         found = {
             "applied_index": self.applied_index,
             "state_bytes": self._context.size_bytes,
@@ -403,15 +409,19 @@ class Machine:
 
     def free_slice(self, leaves: int = 32) -> bool:
         """
-        Free some garbage and close idle or oversized cursors. Return True if more garbage remains.
+        Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains to be freed.
 
-        Call this between rounds. Freeing 32 leaves of a cleared table takes a millisecond or two.
+        Call this between iterations of the node's loop. Freeing 32 leaves of a cleared table takes a millisecond or two.
         """
         self.close_cursors(self.elapsed_ms - CURSOR_IDLE_MS_MAX)
         return self._reclaimer.free(leaves)
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
-        """Close the cursors that have been idle since the given elapsed time, or all of them, as after losing leadership."""
+        """
+        Close the scan cursors that have not been used since the elapsed time `unused_since_ms`.
+
+        If it is None, close all cursors, for example because this member has lost leadership.
+        """
         for kind in self._context.kinds.values():
             kind.close_cursors(unused_since_ms)
 
@@ -460,7 +470,7 @@ class Machine:
         return SnapshotSink(restore.load, finish, restore.events)
 
     def digest(self) -> bytes:
-        """Return a hash of the entire state, which is equal on two machines exactly when their states are. This is slow."""
+        """Return a hash of the entire state, for checking that two machines have identical states. This is slow."""
         import hashlib  # only tests and the simulator need it
 
         source = self.begin_snapshot()

@@ -55,7 +55,7 @@ _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and rec
 CURSORS_BYTES_MAX = 64 * 1024 * 1024  # the total that cursors may retain as their maps change
 NAME_SEPARATOR = b"\xff"  # this byte never occurs in UTF-8
 _RECENT_MAX = 1024  # changes; a query that is further behind must check each of its maps
-_TOPICS_MAX = 16  # a query on more maps waits for the single topic "maps"
+_TOPICS_MAX = 16  # a query on more maps than this uses the single topic "maps"
 
 
 class _Expiring(NamedTuple):
@@ -154,7 +154,7 @@ class Maps(Kind):
     @command(39, KeyRole.CLIENT)
     def clear(self, name: Name) -> Reply:
         """
-        Remove all keys, and reply with their number and the revision.
+        Remove all keys, and reply with the number removed and the revision.
 
         With more than `update_pairs_max` keys, recording each deletion would be too slow, so the history is reset
         instead.
@@ -197,7 +197,7 @@ class Maps(Kind):
     @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
         """
-        Set how much history a map keeps, even while it is empty, and reply with the revision. None selects the default.
+        Set a map's history limits, which persist even while it is empty. None selects the default. Reply with the revision.
 
         Raises:
             QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
@@ -302,9 +302,8 @@ class Maps(Kind):
         value: Any = 0
         if record is not None:
             try:
-                value = read(
-                    record[_PREFIX : _PREFIX + 9]
-                )  # the longest int; any other value is not worth decoding
+                # Nine bytes hold the longest integer, and any other value is not worth decoding.
+                value = read(record[_PREFIX : _PREFIX + 9])
             except MALFORMED:
                 value = None
             if type(value) is not int:
@@ -339,7 +338,7 @@ class Maps(Kind):
 
     @command(42, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
-        """Remove expired keys and old history. Each call does a few milliseconds of work; `due_ms` shows if more remains."""
+        """Remove one batch of expired keys and old history, which takes a few ms. `due_ms` shows whether more work remains."""
         now_ms = self.context.now_ms
         for place in self.expiries.due(now_ms, ENDED_MAX):
             self._expire(*place)
@@ -411,7 +410,7 @@ class Maps(Kind):
         """
         Return True if no key with start <= key < stop has changed after `revision`.
 
-        The result is also False if the map has had too many changes since then to check them quickly, or at all.
+        To be safe, return False if the changes since `revision` are too numerous to check or are no longer in the history.
         """
         history = self.histories.get(name)
         if history is None:
@@ -479,7 +478,7 @@ class Maps(Kind):
         return size
 
     def _check_room_for_others(self, map_size_bytes: int, growth_bytes: int) -> None:
-        """Stop the largest map from growing into the reserve, so that a runaway map does not make writes to others fail."""
+        """Raise QuotaExceeded if the largest map would grow into the space that is reserved for the other maps."""
         context = self.context
         maximum = context.limits.state_size_bytes_max - context.limits.reserve_size_bytes
         wanted = context.size_bytes + context.pending_bytes + growth_bytes
@@ -528,7 +527,7 @@ class Maps(Kind):
 
     @query(12, KeyRole.READ_ONLY)
     def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
-        """Reply with the values of as many leading `keys` as fit into one page, using None for absent keys."""
+        """Reply with the values of `keys` in order, using None for absent keys. The list ends early if the page is full."""
         values: list[bytes | None] = []
         size = 0
         for key in keys:
@@ -600,7 +599,7 @@ class Maps(Kind):
         Reply with the revision, whether another page follows, and [key, value, key, value, ...] or [key, key, ...].
 
         Args:
-            limit: The maximum number of items. No further page is announced once it is reached.
+            limit: The maximum number of items. Once it is reached, the reply reports that no more pages follow.
             limit_bytes: The maximum size of the page. The first item is returned even if it is larger.
             has_revisions: If true, return whole records instead of values.
 
@@ -629,7 +628,7 @@ class Maps(Kind):
 
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> Reply:
-        """Reply with the number of keys at `revision`, or None if the caller should retry. Errors are as for `versions`."""
+        """Reply with the number of keys at `revision`, or None if the caller should retry. See `versions` for the errors."""
         source = self._as_of(name, revision)
         return (None if source is None else len(source),)
 
@@ -660,7 +659,11 @@ class Maps(Kind):
         return cursor.rewind.table if is_done else None
 
     def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> MapCursor:
-        """Open a cursor on a map, evicting the least recently used if necessary. Given `history`, rewind it to `revision`."""
+        """
+        Open a cursor on a map, closing the least recently used cursor if too many are open.
+
+        If `history` is given, the cursor uses it to reconstruct the map as of `revision`.
+        """
         while len(self._cursors) >= self.context.scans_max:
             self._cursors.popitem(last=False)[1].close()
         view = (self.maps.get(name) or BytesTable(self.context)).view()
@@ -687,8 +690,7 @@ class Maps(Kind):
         limit_bytes: Uint = 256 * 1024,
     ) -> Reply:
         """
-        Read one page of the changes to the named maps after the revision `since`, with start <= key < stop, in log
-        order.
+        Read one page of the changes to the named maps after revision `since`, in log order, for start <= key < stop.
 
         Reply with the revision up to which the result is complete, and [map, revision, date in ms, key, new record or
         None, old record or None] rows.
@@ -731,7 +733,7 @@ class Maps(Kind):
 
     @changes.waits_for
     def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
-        """Return the topics that a `changes` query waits for: single keys, key ranges or whole maps. See `_announce`."""
+        """Return the keys, key ranges or maps in which a write should wake a waiting `changes` query. See `_announce`."""
         wanted = _split_names(names)
         if len(wanted) > _TOPICS_MAX:
             return {"maps": wanted}
@@ -747,7 +749,7 @@ class Maps(Kind):
     def _changes_of(
         self, names: bytes, since: int, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, ChangeFields]]:
-        """Return an iterator over the matching (map name, change) pairs in log order. Errors are as for `changes`."""
+        """Return an iterator over the matching (map name, change) pairs in log order. See `changes` for the errors."""
         check_not_lost(self.gaps, "revision", since)
         since = max(since, self.context.quiet.revision)
         found: list[Iterator[tuple[bytes, ChangeFields]]] = []
@@ -781,7 +783,7 @@ class Maps(Kind):
         return names
 
     def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
-        """Return True if the key's record proves that it did not change between `since` and the start of the history."""
+        """Return True if `key` is known not to have changed between revision `since` and the start of the retained history."""
         history = self.histories.get(name)
         if history is None:
             return False
@@ -823,10 +825,7 @@ class Maps(Kind):
         return rows, False
 
     def _check_revision(self, name: bytes, revision: int) -> None:
-        """
-        Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if the map's history does not cover
-        it.
-        """
+        """Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if it is not in the map's history."""
         check_not_lost(self.gaps, "revision", revision)
         present = self.context.index
         if revision > present:
@@ -892,7 +891,7 @@ class Maps(Kind):
         self.forgotten = max(self.forgotten, history.revision)
 
     def _shrink_histories(self) -> None:
-        """If the histories exceed their limit, drop the oldest changes of the largest one, to make a little room."""
+        """If the histories together exceed their size limit, drop a batch of the oldest changes from the largest history."""
         maximum = self.context.limits.history_size_bytes_max
         if self.history_bytes <= maximum:
             return

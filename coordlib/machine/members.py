@@ -36,14 +36,14 @@ MEMBERS_MAX: Final = 30
 """The maximum number of members, which leaves room to replace every member of the largest new cluster at once."""
 
 NAME_LENGTH_MAX: Final = 63
-"""The same limit as in the settings. Members could not send a much longer name to each other."""
+"""The maximum length of a member's name. It matches the limit in the settings, and keeps names short enough to transmit."""
 
 
 class MemberRecord(NamedTuple):
     """
     The record of one member and its disk. The defaults describe a founding member.
 
-    Wire, Disk: the order of the fields must not change.
+    The fields are sent over the network and stored on disk, so their order must not change.
     """
 
     name: str
@@ -78,7 +78,7 @@ class MemberRegistry(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        # Disk: name -> the other fields of its record
+        # Maps each name to the other fields of its record. Snapshots store the table in this form.
         self.table: Table[tuple[Any, ...]] = Table(context, encode)
         self.version = 0
 
@@ -113,7 +113,11 @@ class MemberRegistry(Kind):
 
     @command(10, KeyRole.MEMBER, is_internal=True)
     def log_time(self, date_offset_ms: Int) -> Reply:
-        """Set the date according to the members' clocks. Like any entry, this also makes the elapsed time durable."""
+        """
+        Set the offset between the cluster's elapsed time and the wall-clock date.
+
+        Like any log entry, this command also records the current elapsed time durably.
+        """
         self.context.date_offset_ms = date_offset_ms
         return ()
 
@@ -203,14 +207,18 @@ class MemberRegistry(Kind):
 
     @query(33, KeyRole.READ_ONLY)
     def date(self) -> Reply:
-        """Reply with the date in ms since 1970: the current date on the leader, or that of the last entry elsewhere."""
+        """
+        Reply with the cluster's wall-clock time in ms since 1970.
+
+        The leader reports the current time. Other members report the time of the last applied command.
+        """
         context = self.context
         now_ms = context.present_ms()
         return (now_ms + context.date_offset_ms,)
 
     @query(106, KeyRole.READ_ONLY)
     def member_list(self) -> Reply:
-        """Reply with the members' records, sorted by name, and the answering member's `Context.contacts`."""
+        """Reply with the members' records, sorted by name, and each member's address and reachability as seen from this one."""
         contacts = self.context.contacts()
         # A cluster whose log is in etcd has no records. Its members are simply the running processes.
         return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)

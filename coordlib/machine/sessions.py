@@ -132,7 +132,7 @@ class Sessions(Kind):
 
     @command(1, KeyRole.CLIENT, needs_session=False)
     def open(self, nonce: Identity, ttl_ms: Ttl, owner: Text) -> Reply:
-        """Open a session and reply with its id. Repeating the nonce returns the same session for as long as it is alive."""
+        """Open a session and reply with its id. If a live session was opened with the same nonce, reply with its id instead."""
         context = self.context
         id = self._nonces.get(nonce)
         if id is None:
@@ -234,7 +234,9 @@ class Sessions(Kind):
 
     def begin(self, id: int, sequence: int, acknowledged: int) -> bytes | None:
         """
-        Process a request's acknowledgement, and return its stored reply, or None if the request should be executed.
+        Prepare to apply a request, discarding the stored replies that it acknowledges.
+
+        Return the stored reply if the request is a duplicate, or None if the request should be executed.
 
         Raises:
             SessionExpired, StaleRequest, RemoteProtocolError: The request must not be executed, and no reply is stored.
@@ -285,7 +287,11 @@ class Sessions(Kind):
             self.replies_bytes += len(reply)
 
     def withdraw(self, sequence: int) -> None:
-        """Ensure that an earlier request of the current session is rejected if it has not been applied and arrives later."""
+        """
+        Cancel the current session's request `sequence`, so that it is rejected if it arrives later.
+
+        This has no effect if the request has already been applied.
+        """
         id = self.context.session
         session = self._live.get(id)
         if session is not None and sequence >= session.mark and sequence not in session.replies:

@@ -1,7 +1,7 @@
 """
 The snapshot format: a stream of blocks that is written and read incrementally.
 
-Disk: a snapshot consists of ``CLSN``, the format version (``>H``), and the blocks. Each block is a length (``>I``)
+On disk, a snapshot consists of ``CLSN``, the format version (``>H``), and the blocks. Each block is a length (``>I``)
 followed by a CBOR array of that size, whose first item is a `Block`. The bytes depend only on the content, so they are
 identical on all members that have applied the same log. Their integrity is protected by the storage and wire layers.
 """
@@ -84,8 +84,7 @@ class SnapshotSource:
 
     def next(self, size_bytes_max: int) -> bytes | None:
         """
-        Return the next part of the snapshot, or None at the end. The result is at most `size_bytes_max` (> 0) bytes
-        long.
+        Return up to `size_bytes_max` (> 0) more bytes of the snapshot, or None at the end.
 
         Producing a quarter of a megabyte takes a few milliseconds at most.
 

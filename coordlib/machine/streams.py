@@ -16,9 +16,9 @@ A trail is a backward skip list. It holds the position of the last event, then t
 multiple of 32, then of 1024, and so on. Each stored event carries the trail of the events before it, so any version can
 be found in a few reads without an index of all events.
 
-Disk: a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata, length
-of the trail), followed by the trail (8 bytes per level), stream, type, metadata and data. The end of a stream is ``>Q``
-(version) followed by a trail.
+On disk, a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata,
+length of the trail), followed by the trail (8 bytes per level), stream, type, metadata and data. The end of a stream is
+``>Q`` (version) followed by a trail.
 """
 
 import struct
@@ -65,11 +65,11 @@ APPEND_IDS_MAX = 50_000
 
 _TIMES_MAX = 1000
 _EVENT = struct.Struct(">QQQ16sHHIB")
-_ORIGIN = struct.Struct(">8xQ24xH6xB")  # of `_EVENT`: version, size of the stream, length of the trail
-_END_BYTES = 8 + 3 * 8  # of a long stream
-_RECEIPT = struct.Struct(
-    ">QQQ"
-)  # of an append with an id: digest, and version and position of its last event
+# Reads only the version, the size of the stream name and the length of the trail from an `_EVENT`.
+_ORIGIN = struct.Struct(">8xQ24xH6xB")
+_END_BYTES = 8 + 3 * 8  # the size of a long stream's version and trail
+# The record of an append that has an id: its digest, and the version and position of its last event.
+_RECEIPT = struct.Struct(">QQQ")
 _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}
 
 
@@ -102,7 +102,7 @@ def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, b
 
 
 class _Place(NamedTuple):
-    """A point in a stream, consisting of a version and the trail that leads to that event and earlier ones."""
+    """A point in a stream: an event's version, and the skip list (`trail`) that locates that event and earlier ones."""
 
     version: int
     trail: bytes
@@ -155,7 +155,7 @@ class Streams(Kind):
         next: The position that the next appended event will have.
         keep_events, keep_ms: The retention limits by count and by age. 0 means no limit.
         times: The log times of a sample of positions, in ascending order and `step_ms` apart.
-        last_hidden: The position after which no event belongs to a deleted stream.
+        last_hidden: The position of the newest event that was hidden by deleting its stream.
         next_slot: The next index in `slots`, which is a ring buffer of the keys of `receipts`.
         gaps: The ranges of positions that restores have skipped.
     """
@@ -175,9 +175,8 @@ class Streams(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.streams = BytesTable(
-            context
-        )  # name -> version, trail; only if it has had events since its last delete
+        # Maps each name to the stream's version and trail. A deleted stream is absent until it gets a new event.
+        self.streams = BytesTable(context)
         self.deleted = BytesTable(context)  # name -> its version at the last delete
         self.receipts = BytesTable(context)  # id of an append and stream -> `_RECEIPT`
         self.slots = BytesTable(context)
@@ -194,7 +193,7 @@ class Streams(Kind):
         return with_gaps(self.gaps, self.next - 1)
 
     def skip_to(self, resumed: int) -> None:
-        """Record the gap left by a restore, so that the next event's position is greater than `resumed`."""
+        """Skip event positions after a backup is restored, so that the next event's position is greater than `resumed`."""
         kept = with_gaps(self.gaps, self.next) - 1
         if resumed > kept:
             self.gaps.append([kept, resumed])
@@ -208,8 +207,9 @@ class Streams(Kind):
 
         Args:
             expected: The version that the stream must have, or one of `NO_STREAM`, `EXISTS` and `ANY`.
-            digest: A digest of the events if the first event's id also identifies the append, and otherwise 0. If that
-                id is already known, nothing is appended, and the reply contains the original version and position.
+            digest: A digest of the events, which makes the append idempotent, or 0 for an ordinary append. The first
+                event's id serves as the idempotency key. If that id is already known, nothing is appended, and the
+                reply contains the original version and position.
 
         Raises:
             VersionConflict: The stream is not at the expected version.
@@ -264,8 +264,9 @@ class Streams(Kind):
     @command(91, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
         """
-        Drop events that have become too old, as an append would. The leader logs this command while a disk is nearly
-        full.
+        Drop the events that are past the retention limits.
+
+        This normally happens on each append. The leader logs this command while a disk is nearly full.
         """
         if self.next not in self.times:
             self._note_time()
@@ -276,7 +277,7 @@ class Streams(Kind):
 
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
-        """Return True if the stream's version matches `expected`, and it has been deleted up to exactly version `deleted`."""
+        """Return True if the stream's version matches `expected` and its last deleted version is `deleted` (0 for none)."""
         return _is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
@@ -292,7 +293,7 @@ class Streams(Kind):
 
     @write(9)
     def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
-        """Record the id of an append within a transaction. `last` is the id of the append's last event."""
+        """Record an append's id within a transaction, so that retries can be detected. `last` is the id of its last event."""
         changes.setdefault(stream, ((), []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
@@ -418,11 +419,10 @@ class Streams(Kind):
         is_whole: bool = False,
     ) -> Reply:
         """
-        Read the events of all streams after a position, in order. Reply with the position to resume after, and the
-        events.
+        Read one page of the events of all streams after the position `after`, in order.
 
-        Deleted events are omitted. The position can advance even though the reply has no events, if all were filtered
-        out.
+        Reply with the position to pass as `after` next time, and the list of events. Deleted events are omitted. If
+        every event in the page is filtered out, the list is empty but the position still advances.
 
         Args:
             after: The position to read after. Unless `is_whole` is true, 0 starts at the oldest retained event.
@@ -470,7 +470,12 @@ class Streams(Kind):
 
     @query(91, KeyRole.READ_ONLY)
     def span(self) -> Reply:
-        """Reply with the positions of the oldest and newest retained events, the arguments of `retain`, and the gaps."""
+        """
+        Describe the range of retained events.
+
+        Reply with the oldest and newest positions, the retention limits by count and by age, and the ranges of
+        positions that were skipped by restoring backups.
+        """
         return with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps
 
     @query(92, KeyRole.READ_ONLY)
@@ -515,8 +520,9 @@ class Streams(Kind):
     @query(93, KeyRole.READ_ONLY)
     def receipt(self, stream: Name, id: Identity) -> Reply:
         """
-        Reply with the digest of the append `id` and its last event's version and position, or all zeros if it is
-        unknown.
+        Look up an earlier append by its id.
+
+        Reply with the append's digest and the version and position of its last event, or with three zeros if the id is unknown.
         """
         return self._receipt(stream, id)
 
@@ -541,7 +547,7 @@ class Streams(Kind):
         return visible
 
     def _following(self, after: int, is_whole: bool = False) -> int:
-        """Return the storage index of the first event after the position `after`. Errors are as for `feed`."""
+        """Return the storage index of the first event after the position `after`. See `feed` for the errors."""
         check_not_lost(self.gaps, "position", after)
         first, following = self._oldest, without_gaps(self.gaps, after) + 1
         if following < first and (after or is_whole):
@@ -565,7 +571,7 @@ class Streams(Kind):
         return place.version > 0 and place.position() >= self._oldest
 
     def _seek(self, place: _Place, version: int) -> _Place:
-        """Follow the trail back from `place` to `version`, stopping early if the earlier events have been dropped."""
+        """Follow the stream's skip list back from `place` to `version`, stopping early if older events have been dropped."""
         while place.version > version:
             for level in reversed(range(len(place.trail) // 8)):
                 found = place.version - place.version % STRIDE**level
@@ -579,7 +585,11 @@ class Streams(Kind):
     def _read_backwards(
         self, place: _Place, after: int, limit_events: int, limit_bytes: int
     ) -> tuple[list[bytes], _Place]:
-        """Read events backwards from `place` to just above version `after`. Return them and the place that precedes them."""
+        """
+        Read a stream's events backwards from `place`, stopping at a limit or before reaching version `after`.
+
+        Return the events, newest first, and the point from which to continue reading.
+        """
         events: list[bytes] = []
         size = 0
         while place.version > after and self._is_kept(place) and len(events) < limit_events:
@@ -614,14 +624,16 @@ class Streams(Kind):
             invariant(trail[-1] > 0 and trail[0] < self.next, "the trail of %r leads nowhere", name)
 
     def _end(self, stream: bytes) -> _Place:
-        """Return the place of a stream's last event. Its trail is empty if that event has been deleted."""
+        """
+        Return the version and skip list of a stream's last event. The skip list is empty if the stream is absent or deleted.
+        """
         record = self.streams.get(stream)
         if record is None:
             return _Place(self._deleted(stream), b"")
         return _Place(int.from_bytes(record[:8]), record[8:])
 
     def _version(self, stream: bytes) -> int:
-        """Return the stream's version as writers see it, which is 0 if it has had no events since it was last deleted."""
+        """Return the version used for expected-version checks. It is 0 if the stream is absent or currently deleted."""
         return int.from_bytes((self.streams.get(stream) or b"")[:8])
 
     def _deleted(self, stream: bytes) -> int:
@@ -632,7 +644,7 @@ class Streams(Kind):
         return _RECEIPT.unpack(self.receipts.get(id + stream) or bytes(_RECEIPT.size))
 
     def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
-        """Store an append's receipt, evicting the oldest if `APPEND_IDS_MAX` receipts are already stored."""
+        """Store an append's result so that retries can be detected. Only the newest `APPEND_IDS_MAX` results are kept."""
         slot = self.next_slot.to_bytes(4)
         self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
         if oldest := self.slots.get(slot):
@@ -641,7 +653,7 @@ class Streams(Kind):
         self.receipts.put(key, receipt)
 
     def _note_time(self) -> None:
-        """Record the current time for the next position, unless a time was recorded within the last `step_ms`."""
+        """Record the time at which the next event is appended, for age-based retention. This is sampled once per `step_ms`."""
         times, now_ms = self.times, self.context.now_ms
         if times and now_ms - next(reversed(times.values())) < self.step_ms:
             return
@@ -670,7 +682,7 @@ def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Ch
 
 def check_digest(known: int, digest: int) -> None:
     """
-    Check that an append with a known id repeats the original append.
+    Check that an append that reuses an id contains the same events as the original append.
 
     Raises:
         UsageError: The digests differ, so the id has been reused for different events.
@@ -695,7 +707,7 @@ def _check_version(version: int, expected: int) -> None:
 
 
 def _levels(version: int) -> int:
-    """Return the number of trail levels that point to the event with this version."""
+    """Return the number of skip list levels that point to the event with this version."""
     levels = 1
     while version % STRIDE**levels == 0:
         levels += 1

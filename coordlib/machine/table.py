@@ -30,9 +30,9 @@ CHUNK_BYTES = 32 * 1024
 
 class Reclaimer:
     """
-    A backlog of leaves that tables and views no longer need, which is freed a few leaves at a time.
+    A backlog of discarded table leaves (small dicts), which are freed a few at a time to avoid long pauses.
 
-    The node calls `free` when it is idle. If the backlog exceeds 65,536 leaves, `add` frees the surplus immediately.
+    The node calls `free` when it is idle. If the backlog exceeds 65,536 leaves, `add` frees the excess immediately.
     """
 
     __slots__ = ("_leaves",)
@@ -154,8 +154,9 @@ class Table(_Leaves[V]):
 
     def view(self) -> TableView:
         """
-        Open a view of the current content, which the caller must close. This takes microseconds even with a million
-        keys.
+        Open a read-only snapshot of the table, which the caller must close.
+
+        This takes microseconds even with a million keys.
         """
         bounds, leaves = self._index
         view = TableView(self, bounds, leaves.copy())
@@ -283,7 +284,7 @@ class TableView(_Leaves[Any]):
         return ((key, value if type(value) is bytes else freeze(value)) for key, value in found)
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """Yield the items in order as lists of [key, value, ...], starting a new list once one reaches `CHUNK_BYTES`."""
+        """Yield the items in key order, as [key, value, key, value, ...] lists of roughly `CHUNK_BYTES` each."""
         chunk: list[bytes] = []
         size = 0
         for key, value in self.items():
@@ -305,7 +306,7 @@ class TableView(_Leaves[Any]):
         return table
 
     def close(self) -> None:
-        """Close the view and hand its leaves to the reclaimer, leaving it empty. It is safe to call this more than once."""
+        """Close the view, leaving it empty, and queue its memory to be freed. It is safe to call this more than once."""
         table = self._table
         if self in table.views:
             table.views = tuple([view for view in table.views if view is not self])

@@ -63,7 +63,7 @@ GTID_BYTES = 16
 NO_DEADLINE = UINT_MAX
 
 HEURISTICS_MAX = 1000
-"""The number of heuristic outcomes to keep, newest first. Disk: must never change, because log replay depends on it."""
+"""The number of recent heuristic outcomes to keep. Log replay depends on this value, so it must never change."""
 
 LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
 """The furthest that `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits."""
@@ -84,7 +84,7 @@ class TxStatus(IntEnum):
 
 
 class _Outcome(NamedTuple):
-    """The decision on one transaction. Disk: the order of the fields is part of the snapshot format."""
+    """The decision on one transaction. The fields are stored in snapshots, so their order must not change."""
 
     status: int
     reason: str
@@ -97,8 +97,9 @@ class _Outcome(NamedTuple):
         return self[:5]
 
 
-# How outcomes are kept in the ledgers. Disk: numbers are part of the snapshot format.
-_REASONS = ("", "", "deadline", "lock-lost", "conflict", "quota", "resolved")  # by kind; 1: by `otherwise`
+# The reason for each `Line.kind` in the ledgers. The indexes are stored in snapshots, so they must not change.
+# Kinds 0 and 1 are commits, which applied `writes` and `otherwise` respectively.
+_REASONS = ("", "", "deadline", "lock-lost", "conflict", "quota", "resolved")
 _KINDS = {reason: kind for kind, reason in enumerate(_REASONS) if reason}
 
 
@@ -175,8 +176,8 @@ class Transactions(Kind):
             deadline_ms: The deadline in transaction time. A transaction never commits more than `tx_lifetime_ms` after
                 it was minted, whatever its deadline.
             participants: The (resource, node, branch) of each participant that has prepared.
-            guards: (lock, token) pairs, each of which must identify a current holder. A commit pins these locks, as
-                `pin` does.
+            guards: (lock, token) pairs, each of which must identify a current holder. After a commit, these locks are
+                not granted to other callers until all participants have finished (see `pin`).
 
         Raises:
             ConditionFailed: The gtid was minted too far ahead of transaction time. Nothing was decided.
@@ -252,8 +253,8 @@ class Transactions(Kind):
         """
         Prevent the guarded locks from being granted to others until the given prepared branches are passed to `forget`.
 
-        This applies whatever the outcome. It is for locks that cannot be passed to `decide` as guards, because another
-        shard or a database makes the decision, or because a service holds them.
+        This applies whether the transaction commits or aborts. Use this command for locks that cannot be passed to
+        `decide` as guards, because another shard or a database makes the decision, or because a service holds them.
 
         Raises:
             StaleGrant: A guard does not hold. Nothing was changed.
@@ -267,8 +268,9 @@ class Transactions(Kind):
     @command(66, KeyRole.CLIENT)
     def forget(self, branches: Annotated[Sequence[tuple[Identity, Branch]], "tx_writes_max"]) -> Reply:
         """
-        Record that the given (gtid, branch) pairs have carried out their decisions, and reply with how many were
-        pending.
+        Record that the given (gtid, branch) pairs have finished committing or rolling back.
+
+        Reply with the number of those branches that were still pending.
         """
         count = sum([self._finish_branch(gtid, branch) for gtid, branch in branches])
         self._tidy()
@@ -298,9 +300,10 @@ class Transactions(Kind):
     @command(68, KeyRole.MEMBER)
     def skip(self, horizon_ms: Time) -> Reply:
         """
-        Raise the horizon after a restore, so that the outcome of any earlier unrecorded gtid is reported as unknown.
+        Report the outcome of unrecorded transactions that began before `horizon_ms` as unknown from now on.
 
-        Existing records are kept. Reply with the resulting horizon in ms and whether it was raised.
+        This is used after restoring a backup, which may lack the latest decisions. Existing records are kept. Reply
+        with the resulting horizon in ms and whether it was raised.
 
         Raises:
             UsageError: The horizon is so far ahead of transaction time that it would block new transactions for too
@@ -361,6 +364,8 @@ class Transactions(Kind):
         """
         Reply with the transaction time, the maximum lifetime of a transaction and the horizon, all in ms.
 
+        The horizon is the time before which records of commits may have been dropped.
+
         The leader reports the time that it would log now, and other members report the time of the last entry. Gtids
         are minted at the later of that time and the horizon, because a gtid minted before the horizon is never decided.
         """
@@ -420,8 +425,9 @@ class Transactions(Kind):
     @query(66, KeyRole.READ_ONLY)
     def heuristics_listing(self, after: tuple[Identity, Branch] | None = None, limit: Uint = 1000) -> Reply:
         """
-        List heuristic outcomes in order. Reply with [gtid, branch, outcome, person, date in ms] rows, and whether more
-        follow.
+        List the heuristic outcomes, sorted by gtid and branch.
+
+        Reply with [gtid, branch, outcome, person, date in ms] rows, and whether more follow.
         """
         limit = max(1, min(limit, _ROWS_MAX))
         keys = sorted([key for key in self._noted if after is None or key > after[0] + after[1]])
@@ -447,9 +453,8 @@ class Transactions(Kind):
         return {
             "tx_committed": len(self.finished) + len(self._pending),
             "tx_pending": len(self._pending),
-            "tx_pending_since_ms": min(
-                map(_mint_ms, self._pending), default=0
-            ),  # in transaction time, or 0 if none is pending
+            # This is in transaction time, or 0 if no transaction is pending.
+            "tx_pending_since_ms": min(map(_mint_ms, self._pending), default=0),
             "tx_aborted": len(self.aborted),
             "tx_heuristics": len(self.heuristics),
             "tx_horizon_ms": self.horizon_ms,
@@ -532,8 +537,9 @@ class Transactions(Kind):
 
     def _checked_outcome_of(self, gtid: bytes) -> _Outcome | None:
         """
-        Return a transaction's outcome like `_outcome_of`, but raise ConditionFailed if its gtid is too far in the
-        future.
+        Return a transaction's outcome, or None if it is undecided.
+
+        Unlike `_outcome_of`, this raises ConditionFailed if the timestamp in the gtid is too far in the future.
         """
         outcome = self._outcome_of(gtid)
         now_ms = self.now_ms
@@ -569,7 +575,7 @@ class Transactions(Kind):
             self.finished.insert(gtid, Line(outcome.branch, outcome.revision, outcome.failed))
 
     def _finish_branch(self, gtid: bytes, branch: bytes) -> bool:
-        """Record that a branch has carried out the decision, and return True if it was pending."""
+        """Record that a branch has finished committing or rolling back, and return True if it was still pending."""
         self.context.unpin(gtid, branch)
         if gtid not in self._pending:
             return False

@@ -72,10 +72,11 @@ class RaftConfig:
     @property
     def lease_ticks(self) -> int:
         """
-        How long a leader may rely on a quorum's promise not to vote, measured on its own clock.
+        The duration of the leader's read lease, in ticks of its own clock.
 
-        This is half of the time that clock drift alone would allow. The other half covers pauses that no clock reveals,
-        such as a virtual machine that is briefly suspended by its host. Two ticks are subtracted because each side may
-        read its clock up to one tick late. Heartbeats are frequent enough to keep renewing the lease.
+        The lease relies on a quorum's promise not to vote for another candidate. It lasts half of the time that clock
+        drift alone would allow. The other half covers pauses that no clock reveals, such as a virtual machine that is
+        briefly suspended by its host. Two ticks are subtracted because each side may read its clock up to one tick
+        late. Heartbeats are frequent enough to keep renewing the lease.
         """
         return max(0, self.election_ticks_min * (100 - self.drift_percent) // 200 - 2)

@@ -1,9 +1,9 @@
 """
 The election state of a node: when it campaigns, which votes it has received, and when it must not vote for others.
 
-Silence. After receiving a message from a leader, a node votes for no other candidate until `election_ticks_min` have
-passed (Thesis §4.2.3, §6.4.1). This stops a node that was partitioned from deposing a working leader, and leases depend
-on it. There are three exceptions:
+After receiving a message from a leader, a node is *silent*: it votes for no other candidate until `election_ticks_min`
+have passed (Thesis §4.2.3, §6.4.1). This stops a node that was partitioned from deposing a working leader, and leases
+depend on it. There are three exceptions:
 
 - a campaign caused by a leadership transfer, because the leader requested it and gave up its lease;
 - a request from that same leader, which must have stepped down (hashicorp #605);
@@ -11,9 +11,9 @@ on it. There are three exceptions:
 
 A node is also silent when it starts, because it may have made this promise before it crashed.
 
-Time. `RawNode.step` is not given the time, so a message is only known to have arrived between two ticks. A *promise*
-(the silence, or the node's own election timeout) is therefore counted from the next tick, and a *claim* (the lease)
-from the previous one. Both err on the safe side, however long the process was paused.
+`RawNode.step` is not given the time, so a message is only known to have arrived between two ticks. A *promise* (the
+silence, or the node's own election timeout) is therefore counted from the next tick, and a *claim* (the lease) from the
+previous one. Both err on the safe side, however long the process was paused.
 
 Terms, the votes that this node has cast, and the log do not belong in this module.
 """
@@ -32,8 +32,9 @@ DEFERRED_MAX = 64  # deferred candidates; more than the voters in any configurat
 
 class ElectionState:
     """
-    The election timers of one node and the votes that it has received. Only `silent_until` matters while it is the
-    leader.
+    A node's election timers and the votes that it has received.
+
+    While the node is the leader, only `silent_until` is relevant.
     """
 
     def __init__(
@@ -47,7 +48,7 @@ class ElectionState:
         self.deadline = now  # when to campaign, unless a leader makes contact first
         self.is_timer_due = False  # the next tick restarts the timeout
         self.is_leader_heard = False  # since the last tick
-        self._heard_from = ""  # the last leader that was promised silence
+        self._heard_from = ""  # the last leader that this node received a message from
         self.silent_until = now
         if not is_alone:
             self.silent_until += config.election_ticks_min
@@ -66,14 +67,19 @@ class ElectionState:
         self.deadline = now + self._timeout
 
     def hear(self, leader: str) -> None:
-        """Record a message from `leader`, which promises not to vote for others and restarts the election timeout."""
+        """
+        Record a message from `leader`.
+
+        This restarts both the election timeout and the period during which this node refuses to vote for other candidates.
+        """
         self.is_leader_heard = self.is_timer_due = True
         self._heard_from = leader
 
     def is_silent_towards(self, candidate: str, now: int) -> bool:
         """
-        Return True if voting for `candidate` now would break a promise, as far as can be determined before the next
-        tick.
+        Return True if this node must not vote for `candidate`, because it recently started or heard from another leader.
+
+        `now` is the time of the last tick, so the result may remain True until the next tick.
         """
         return candidate != self._heard_from and (self.is_leader_heard or now < self.silent_until)
 
@@ -84,6 +90,6 @@ class ElectionState:
         self._heard_from = ""
 
     def begin_silence(self, now: int) -> None:
-        """Start the period of not voting that was promised to a leader since the last tick."""
+        """Refuse to vote for other candidates for the next `election_ticks_min`, because a leader has just made contact."""
         self.is_leader_heard = False
         self.silent_until = now + self._silence_ticks

@@ -60,7 +60,7 @@ class FollowerState:
             if entry.kind == _CONFIGURATION:
                 try:
                     self._log.decode_configuration(entry.data)
-                except Exception:  # Justification: any decoding error is caused by data from a peer
+                except Exception:  # the data comes from a peer, so any error means that it is malformed
                     return False
         return True
 
@@ -79,8 +79,9 @@ class FollowerState:
 
     def _reject(self, leader: str, message: AppendEntries) -> None:
         """
-        Reject `message` with a hint about where the logs may still match. The hint skips all entries of later terms at
-        once.
+        Reject `message`, with a hint that gives the last index at which the two logs may still match.
+
+        The hint lets the leader skip all entries with terms later than `message.prev_term` in one step.
         """
         log = self._log
         hint = log.last_with_term_at_most(message.prev_index, message.prev_term)
@@ -95,7 +96,9 @@ class FollowerState:
         self, leader: str, term: int, round_number: int, prev_index: int, index: int, index_term: int
     ) -> None:
         """
-        Acknowledge only the entries that the leader's message has shown to match, never the whole log (CCF #6016).
+        Queue a reply that tells the leader that this node's log matches its own up to `index`.
+
+        Later entries are not acknowledged, because they may differ from the leader's (CCF #6016).
 
         Committed entries are always known to match.
         """
@@ -138,8 +141,9 @@ class FollowerState:
 
     def handle_install_snapshot(self, leader: str, message: InstallSnapshot) -> None:
         """
-        Make the log continue after a snapshot from the leader. The snapshot's file must already be complete and
-        durable.
+        Bring the log up to date with a snapshot from the leader, and acknowledge the snapshot.
+
+        The snapshot's file must already be complete and durable.
         """
         log, meta = self._log, message.meta
         if meta.index <= log.commit_index:

@@ -136,8 +136,9 @@ class RaftLog:
 
     def slice_bounded(self, after: int, count_max: int, size_bytes_max: int) -> tuple[tuple[Entry, ...], int]:
         """
-        Return the entries after index `after` that fit the limits, and their size. One entry is returned even if too
-        large.
+        Return as many entries after index `after` as fit within the limits, and their total size in bytes.
+
+        The first entry is included even if it exceeds `size_bytes_max`.
         """
         offset = after - self.start_index
         entries = self._entries[offset : offset + count_max]

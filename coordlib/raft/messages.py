@@ -4,7 +4,7 @@ The messages that Raft nodes exchange, and the entries of the log. This module c
 The messages are NamedTuples, which are immutable, cheap to create, compared by value, and directly encodable as CBOR
 arrays. A message does not include its sender, because the receiver gets that from the authenticated connection.
 
-Wire: the order and meaning of the fields are part of the wire format. See docs/internals/formats.md.
+The order and meaning of the fields are part of the wire format. See docs/internals/formats.md.
 """
 
 # `from __future__ import annotations` is omitted, because every process would then compile each field's annotation at
@@ -78,7 +78,7 @@ class RequestVote(NamedTuple):
     last_index: int
     last_term: int
     is_pre_vote: bool
-    is_transfer: bool  # requested by the leader, so voters need not stay silent (Thesis §4.2.3)
+    is_transfer: bool  # requested by the leader, so voters may vote despite recent heartbeats (Thesis §4.2.3)
 
 
 class VoteReply(NamedTuple):
@@ -126,7 +126,7 @@ class InstallSnapshot(NamedTuple):
     """
     The message passed to a follower's `RawNode` once all chunks of a snapshot have arrived and are durable.
 
-    The chunks themselves are transferred outside the Raft core, on the bulk lane.
+    The chunks themselves are transferred outside the Raft core, through the queue for bulk data.
     """
 
     term: int

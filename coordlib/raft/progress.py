@@ -59,8 +59,9 @@ class ProgressView(NamedTuple):
 
 class Progress:
     """
-    The leader's replication state for one member. The member's durable log is known to match the leader's up to
-    `match`.
+    The leader's replication state for one member.
+
+    The member's durable log is known to match the leader's log up to the index `match`.
     """
 
     def __init__(self, node_id: str, next_index: int, now: int) -> None:
@@ -133,7 +134,7 @@ class Progress:
 
 
 class ProgressTracker:
-    """The replication progress of all members. It includes the leader, whose own disk counts like a follower's."""
+    """The replication progress of all members, including the leader's progress in writing to its own disk."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, Progress] = {}
@@ -143,10 +144,7 @@ class ProgressTracker:
         self._heard: list[Progress] = []  # since the last tick
 
     def configure(self, node_id: str, configuration: Configuration, last_index: int, now: int) -> None:
-        """
-        Switch to a new configuration, keeping the progress of the remaining members and discarding that of removed
-        ones.
-        """
+        """Switch to a new configuration, keeping the progress of only those members that are still in it."""
         known, self.by_name = self.by_name, {}
         for name in members(configuration):
             progress = known.get(name)
@@ -167,8 +165,9 @@ class ProgressTracker:
 
     def reached(self, value_of: Callable[[Progress], int]) -> int:
         """
-        Return the highest `value_of` that a quorum has reached. Joint consensus needs a quorum in both halves (Thesis
-        §4.3).
+        Return the highest value of `value_of(progress)` that a quorum of voters has reached.
+
+        During joint consensus, this requires a majority of both the old and the new voters (Thesis §4.3).
         """
         value = value_reached([*map(value_of, self._voters)])
         if self._outgoing:
@@ -176,7 +175,7 @@ class ProgressTracker:
         return value
 
     def note_answer(self, progress: Progress) -> None:
-        """Record a reply from a member. The next tick supplies its timestamp."""
+        """Record that a member has replied. Its `heard_at` time is updated at the next tick."""
         if not progress.is_heard:
             progress.is_heard = True
             self._heard.append(progress)

@@ -245,7 +245,11 @@ class RawNode:
         return self.configuration.voters
 
     def successors(self, index: int) -> dict[str, int]:
-        """Return the responsive voters that have this leader's log up to `index`, each mapped to its last matching index."""
+        """
+        Return the voters that could take over as leader, each mapped to its last matching log index.
+
+        A voter qualifies if it has replied recently, is replicating normally, and has the log up to `index`.
+        """
         return {
             name: progress.match
             for name, progress in self.progress.items()
@@ -306,22 +310,23 @@ class RawNode:
 
     def report_lost(self, follower: str, last_index: int) -> None:
         """
-        Report that `follower` has lost entries that it had acknowledged, and that its log ends at or before
-        `last_index`.
+        Report that `follower` has lost acknowledged entries, and that its log now ends at or before `last_index`.
 
         Its earlier acknowledgements are discarded. Uncommitted entries then have to wait for other followers, or for
         this follower to receive them again. Committed entries stay committed. Call this after `report_reachable`.
 
-        Differs: Raft assumes that a disk keeps all acknowledged entries, and never withdraws an acknowledgement.
-        Underestimating a follower's progress is always safe.
+        This differs from standard Raft, which assumes that a disk keeps all acknowledged entries, and never withdraws
+        an acknowledgement. Underestimating a follower's progress is always safe.
         """
         if self._as_leader is not None:
             self._as_leader.take_back_match(follower, last_index)
 
     def campaign(self) -> None:
         """
-        Start a campaign without waiting for the election timeout, unless this node leads or has promised to stay
-        silent.
+        Start an election without waiting for the election timeout.
+
+        This does nothing if the node is already the leader, is not eligible to lead, or is still in the waiting period
+        that follows a restart or a message from a leader.
         """
         election = self._election
         if self.is_leader or not self._can_campaign() or election.is_leader_heard:
@@ -334,7 +339,7 @@ class RawNode:
         """
         Prevent this node from voting or campaigning until its durable log has reached (`term`, `index`).
 
-        This is needed when the node restarts with a shorter log than its peers remember it acknowledging.
+        This is needed when the node has restarted and its peers report that it acknowledged entries that it no longer has.
         """
         self._required_log_end = max((term, index), self._required_log_end or (0, 0))
         self._lift_bar()
@@ -512,8 +517,9 @@ class RawNode:
 
     def _count_own_vote(self) -> None:
         """
-        Count this node's own vote once it is durable. Until then, a crash could let the node vote for another
-        candidate.
+        Count this node's vote for itself, once that vote is durable.
+
+        If the vote were counted earlier, the node could crash, forget it, and vote for another candidate in the same term.
         """
         if (
             self.role is Role.CANDIDATE
@@ -561,7 +567,11 @@ class RawNode:
     # -- votes for others
 
     def _is_silent_towards(self, candidate: str) -> bool:
-        """Return True if voting for `candidate` now would break a promise. A leader never votes until it has stepped down."""
+        """
+        Return True if this node must not vote for `candidate` because a leader may still be active.
+
+        This is always the case while this node is the leader.
+        """
         return self.is_leader or self._election.is_silent_towards(candidate, self.now)
 
     def _handle_request_vote(self, sender: str, message: RequestVote) -> None:
@@ -579,7 +589,7 @@ class RawNode:
         elif self.is_leader or len(self._election.deferred) >= DEFERRED_MAX:
             self._refuse_vote(sender, message)
         else:
-            # The silence may have expired by now, but that is only known at the next tick.
+            # The period of refusing votes may have ended by now, but that is only known at the next tick.
             self._election.deferred[sender] = message
 
     def _refuse_vote(self, sender: str, message: RequestVote) -> None:
@@ -590,8 +600,9 @@ class RawNode:
 
     def _answer_vote(self, sender: str, message: RequestVote) -> None:
         """
-        Grant or refuse a vote based on the term, the log and any earlier vote. The caller has already checked for
-        silence.
+        Grant or refuse a vote based on the term, the log and any earlier vote.
+
+        The caller must already have checked that recent contact with a leader does not forbid voting.
 
         The vote is included in the `hard_state` of the next Ready, and the reply is sent once that is durable (see
         `persisted`).

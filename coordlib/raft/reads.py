@@ -42,11 +42,11 @@ class ReadQueue:
         return waiting
 
     def begin(self, round_number: int, index: int) -> None:
-        """Assign all waiting reads to the round `round_number`. `index` is the commit index at the start of the round."""
+        """Assign all waiting reads to a round of heartbeats. `index` is the commit index at the start of that round."""
         self.rounds.append((round_number, index, self._take_waiting()))
 
     def confirm(self, round_number: int) -> None:
-        """Confirm the reads of `round_number` and all earlier rounds, because a quorum has echoed that round."""
+        """Confirm the reads of all heartbeat rounds up to `round_number`, which a quorum has acknowledged."""
         rounds = self.rounds
         while rounds and rounds[0][0] <= round_number:
             _, index, contexts = rounds.popleft()
@@ -82,7 +82,7 @@ class ReadLease:
     def __init__(self, ticks: int) -> None:
         self.ticks = ticks
         # Set once another node has been asked to campaign. That message may arrive at any time in this term, and voters
-        # do not observe their silence in such a campaign.
+        # take part in such an election even if they have just heard from this leader.
         self.is_void = False
         # (round, tick at which it started).
         self._begun: deque[tuple[int, int]] = deque(maxlen=self.ROUNDS_MAX)
@@ -91,7 +91,7 @@ class ReadLease:
         self._begun.append((round_number, now))
 
     def is_valid(self, round_echoed: int, now: int) -> bool:
-        """Return True if the lease still holds at `now`, given the newest round that a quorum has echoed."""
+        """Return True if the lease still holds at `now`, given the newest heartbeat round that a quorum has acknowledged."""
         begun = self._begun
         while len(begun) > 1 and begun[1][0] <= round_echoed:
             begun.popleft()

@@ -1,7 +1,7 @@
 """
 Backup files, which consist of opaque pieces followed by a hash. `node.member.backup` defines what the pieces contain.
 
-Disk::
+The file format is::
 
     file  = magic "coordbak", version (4), pieces, an empty piece, SHA-256 of everything before it (32)
     piece = size (4, little-endian), bytes
@@ -30,7 +30,7 @@ _NUMBER: Final = struct.Struct("<I")
 
 
 class BackupStream:
-    """Writes a backup to an open file, which may be a pipe. The methods raise OSError if a write fails."""
+    """A writer that sends a backup to an open file or pipe. Its methods raise OSError if a write fails."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.size_bytes = 0
@@ -58,7 +58,7 @@ class BackupStream:
 
 class BackupWriter(BackupStream):
     """
-    Writes a backup to a new file that only its owner can read.
+    A writer that saves a backup to a new file, which only the file's owner can read.
 
     The file is renamed to `path` only once it is complete and durable. The methods raise OSError if a write fails.
     """

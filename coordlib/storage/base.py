@@ -47,13 +47,14 @@ CORRUPT_REMEDY = (
 """The advice that is appended to the message of every `StorageCorrupt`."""
 
 FORMAT_VERSION = 1
-"""Disk: the version of the format that this code reads and writes."""
+"""The version of the disk format that this code reads and writes."""
 
 
 class LogCut(NamedTuple):
     """
-    A record that a leader truncated the log below the highest position it had reached, so that this is not mistaken for
-    data loss.
+    A record that the log was deliberately truncated at a leader's request.
+
+    It prevents the shorter log from being mistaken for data loss.
     """
 
     reached: tuple[int, int]  # highest (term, index) that the log had reached
@@ -68,11 +69,10 @@ class DiskIdentity(NamedTuple):
     disk_id: bytes  # 16 random bytes, supplied by the caller that first opened the directory
     cluster_name: str
     cluster_uuid: bytes  # b"" until the member joins a cluster
-    disks: tuple[
-        tuple[str, bytes], ...
-    ]  # the initial members' disk ids when the cluster formed; b"" if unknown at the time
+    # The initial members' disk ids when the cluster formed, or b"" for those that were unknown at the time.
+    disks: tuple[tuple[str, bytes], ...]
     backs: str = ""  # before the cluster forms, the candidate that this member allows to form it (ADR 4)
-    # Disk ids that were unknown then, but have since been logged.
+    # The disk ids that were unknown when the cluster formed, but have since been recorded in the log.
     recorded: tuple[tuple[str, bytes], ...] = ()
     cut: LogCut | None = None  # latest truncation below the highest position
     member_list: bytes = b""  # the members, once they differ from the founding or the configured ones
@@ -80,7 +80,7 @@ class DiskIdentity(NamedTuple):
 
 class Persist(NamedTuple):
     """
-    The changes to one Raft group that are made durable in a single round.
+    The changes to one Raft group that are made durable in a single write.
 
     Recovery applies them in this order: restart the log after `restored`, set the hard state, then append the entries.
     The entries replace any stored entries at or after the index of the first one.
@@ -96,10 +96,8 @@ class RecoveredGroup(NamedTuple):
     hard_state: HardState  # HardState(0, "") if none was written
     snapshot: SnapshotMeta | None  # the newest durable snapshot
     entries: list[Entry]  # consecutive, starting at snapshot.index + 1 (or 1)
-    cut_from: tuple[int, int] = (
-        0,
-        0,
-    )  # (term, index) of the log's end, if restarting after the snapshot drops it
+    # The (term, index) of the log's last entry, if that entry is discarded because the log conflicts with the snapshot.
+    cut_from: tuple[int, int] = (0, 0)
 
 
 class RecoveredDisk(NamedTuple):
@@ -110,7 +108,7 @@ class RecoveredDisk(NamedTuple):
 
 
 class SnapshotWriter(Protocol):
-    """Writes one snapshot to a temporary file. The snapshot is not visible to readers until `finish` returns."""
+    """A writer that saves one snapshot to a temporary file. Readers cannot see the snapshot until `finish` returns."""
 
     def write(self, data: bytes) -> None:
         """
@@ -133,7 +131,7 @@ class SnapshotWriter(Protocol):
 
 
 class SnapshotReader(Protocol):
-    """Reads one durable snapshot. The snapshot stays readable until the reader is closed, even if a newer one replaces it."""
+    """A reader for one durable snapshot. It keeps working until it is closed, even if a newer snapshot is installed."""
 
     @property
     def meta(self) -> SnapshotMeta: ...
@@ -180,8 +178,9 @@ class EventStorage(Protocol):
 
     def end_of(self, position: int) -> int:
         """
-        Return the position just past the end of the file that contains the event at `position`. Only whole files are
-        dropped.
+        Return the position that follows the last event in the file that contains `position`.
+
+        Events are deleted a whole file at a time, so `drop` must reach this position to free the file's space.
         """
 
     def resume(self, first: int, next: int) -> None:
@@ -217,8 +216,9 @@ class EventStorage(Protocol):
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
         """
-        Perform one short step of repairing a damaged file. The repair is complete and durable once `file` is no longer
-        in `damage`.
+        Perform one short step of repairing a damaged file.
+
+        The repair is complete and durable once `file` is no longer listed in `damage`.
 
         Args:
             position, events: Events fetched from another member, and the position of the first. They are ignored unless
@@ -282,8 +282,8 @@ class LogStorage(Protocol):
         """
         Allow the storage to delete entries of `group` up to `index`. Each call removes a bounded number of files.
 
-        A durable snapshot at or above `index` must exist. If a received snapshot replaced the log, the
-        `Persist` with its `restored` must have been written.
+        A durable snapshot at or above `index` must exist. If a received snapshot replaced the log, a `Persist` whose
+        `restored` field names that snapshot must already have been written.
         """
 
     def events(self, group: int) -> EventStorage:

@@ -1,6 +1,7 @@
 """
-A key-value store in an SQLite file, with the same guarantees as the log: mode 0600, durable writes, and detection of
-damage.
+A key-value store in an SQLite file.
+
+Like the log, it is readable only by its owner (mode 0600), makes writes durable, and detects corruption.
 
 SQLite on its own would fall short in three ways:
 
@@ -12,7 +13,7 @@ SQLite on its own would fall short in three ways:
   commit and all later ones. The WAL is therefore rewritten before SQLite opens it. This protects the main file too,
   because its pages stay in the WAL until a checkpoint has fsynced them.
 
-Disk: see docs/internals/formats-disk.md.
+The file format is described in docs/internals/formats-disk.md.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _DAMAGE_CODES: Final = (
 )
 _COUNT: Final = struct.Struct("<QI")  # the number of commits, and its checksum
 
-# Disk: changing the schema requires a new VERSION.
+# Changing the schema changes the disk format, and requires a new VERSION.
 _SCHEMA: Final = """
     CREATE TABLE items (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID;
     CREATE TABLE summary (commits INTEGER, checksum INTEGER);

@@ -1,10 +1,11 @@
-"""The files that hold a group's events, which are arbitrary byte strings at consecutive positions.
+"""
+The files that hold a group's events, which are arbitrary byte strings at consecutive positions.
 
 Every event is also in the log until a snapshot covers it. Events are therefore written without syncing, and `sync` is called
 before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot again, at the
 same positions, and they overwrite whatever the crash left of them.
 
-Disk: a file `<group>-<position>.dropped` is an empty marker. It records that the cluster has dropped the events before this
+On disk, a file `<group>-<position>.dropped` is an empty marker. It records that the cluster has dropped the events before this
 position, until a snapshot records the same. A file `<group>-<position>.events` holds events starting at this position::
 
     file     = header, index, events
@@ -48,7 +49,11 @@ SYNC_SIZE = 1 << 20
 """The number of bytes written between fdatasyncs, which keeps `sync` from ever taking long."""
 
 GROWTH_STEPS = 16
-"""Files grow to their full size in this number of steps. Only whole files are dropped, so a small disk must hold several."""
+"""
+The number of steps in which successive event files reach the full file size.
+
+The first files are smaller because only whole files can be deleted, so even a small disk must have room for several.
+"""
 
 COPY_SIZE = 256 << 10  # bytes of intact events that one step of a repair copies
 READ_EVENTS_MAX = 4096
@@ -362,8 +367,9 @@ class EventFiles:
 
     def _replace(self, file: int, copy: EventFiles) -> None:
         """
-        Replace a damaged file with its repaired copy. The copy spans several files if the following files were lost
-        too.
+        Replace a damaged event file with its repaired copy.
+
+        The copy consists of several files if the files after the damaged one were also lost.
         """
         copy.sync()
         copy.close()

@@ -1,4 +1,4 @@
-"""Stores a member's eventual maps in a `Database`. Disk: see docs/internals/formats-disk.md."""
+"""Storage for a member's eventual maps, in a `Database`. The format is described in docs/internals/formats-disk.md."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class EventualFile:
         self._database = Database(f"{directory}/{NAME}", _REMEDY)
 
     def load(self) -> tuple[list[SavedState], bytes]:
-        """Open the file, and return all saved states, ordered by change number, together with the saved notes."""
+        """Open the file, and return the saved states in order of change number, and the `notes` from the last `write`."""
         items = self._database.open()
         notes = items.pop(_NOTES, b"")
         states: list[SavedState] = []
@@ -40,7 +40,11 @@ class EventualFile:
         return sorted(states, key=itemgetter(2)), notes
 
     def write(self, states: Iterable[SavedState], gone: Iterable[tuple[bytes, bytes]], notes: bytes) -> None:
-        """Delete the keys in `gone`, store `states` and replace the notes, all in one atomic and durable write."""
+        """
+        Store `states` and delete the keys in `gone`, in one atomic and durable write.
+
+        `notes` is opaque metadata that is saved in the same write, replacing the previous value.
+        """
         changes: dict[bytes, bytes | None] = dict.fromkeys(map(cbor.encode, gone))
         for id, key, number, state in states:
             changes[cbor.encode((id, key))] = number.to_bytes(8) + state

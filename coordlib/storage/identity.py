@@ -1,6 +1,7 @@
-"""The `identity` file of a data directory: which node and cluster the disk belongs to.
+"""
+The `identity` file of a data directory: which node and cluster the disk belongs to.
 
-Disk::
+The file format is::
 
     identity = 0  magic     8   "coordid\\n"
                8  version   4   format version of the whole directory, little-endian
@@ -9,7 +10,7 @@ Disk::
               20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut]
                                 disks, recorded = [[node_id, disk_id], ...]
                                 cut = [[term, index], [term, index]], or [] for none
-                                a ninth field, member_list, follows unless it is empty
+                                a ninth field, member_list, always follows, and may be empty
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
         raise damaged
     magic, version, size = _HEADER.unpack_from(data)
     body = data[20:]
-    # Disk: newer formats may change the body, but keep this header and its checksum.
+    # Newer disk formats may change the body, but must keep this header and its checksum.
     if (
         magic != _MAGIC
         or size != len(body)

@@ -1,6 +1,7 @@
-"""Byte layout of the log: segments, batches and records. Pure functions over bytes, without file access.
+"""
+Byte layout of the log: segments, batches and records. Pure functions over bytes, without file access.
 
-Disk: this is the layout of format 1. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
+This is version 1 of the disk format. All integers are little-endian. docs/internals/formats-disk.md gives the reasons.
 
 ::
 
@@ -100,7 +101,7 @@ def seal_batch(parts: list[bytes], sequence: int, previous: int, seed: int) -> t
     Join the headers and payloads of records into one batch, ready to be written.
 
     Returns:
-        The bytes, and the header checksum, which is `previous` for the next batch.
+        The encoded batch and its header checksum. Pass that checksum as `previous` for the next batch.
     """
     body = b"".join(parts)
     body += _PADDINGS[len(body) & 7]

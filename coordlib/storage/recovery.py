@@ -157,7 +157,7 @@ class Replay(NamedTuple):
     """The result of reading all segments: their content, and the repairs to make before anything new is acknowledged."""
 
     groups: dict[int, GroupLog]
-    # consecutive; writing continues in the last but one, and the last is empty.
+    # These are consecutive. Writing continues in the second-to-last segment, and the last one is empty.
     segments: list[RecoveredSegment]
     sequence: int  # the sequence number of the next batch
     # The active segment's last batch, padded with zeros over whatever follows; must be rewritten and fsynced.

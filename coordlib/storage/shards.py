@@ -1,9 +1,11 @@
 """
-Detects that a member has lost one of its shards. An empty shard running alongside the others would reissue old tokens.
+Detection of shard directories that a member has lost.
 
-Disk: before a shard starts serving, it leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in two
-places outside its own directory: in `data_dir`, and in the directory of the next shard. A loss is therefore detected as
-long as `data_dir` or any shard survives.
+If a lost shard restarted empty alongside the others, it would issue old fencing tokens again.
+
+Before a shard starts serving, it leaves an empty *marker* file, `shard-<index>-of-<count>.<disk id>`, in two places
+outside its own directory: in `data_dir`, and in the directory of the next shard. A loss is therefore detected as long
+as `data_dir` or any shard survives.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Snapshot files: written under a temporary name, synced in slices, and renamed when complete.
+"""
+Snapshot files: written under a temporary name, synced in slices, and renamed when complete.
 
 Deciding which snapshot is the newest, and when to remove one, is left to the storage.
 
-Disk::
+The file format is::
 
     snapshot = header, blocks, footer
     header   = 0  magic         8   "coordsnp"
@@ -39,7 +40,7 @@ __all__ = ["SnapshotFileReader", "SnapshotFileWriter", "parse_snapshot_name", "s
 
 BLOCK_SIZE = 65536
 SYNC_SIZE = 1 << 20
-"""The number of bytes written between fdatasyncs. Each takes about 0.5 ms, whereas a single one in `finish` would be slow."""
+"""The number of bytes written between fdatasync calls. Each takes about 0.5 ms, which avoids one long stall in `finish`."""
 
 _STRIDE = BLOCK_SIZE + 4
 _MAGIC = b"coordsnp"

@@ -1,4 +1,5 @@
-"""Derivation of all keys, including client keys, from the cluster secret.
+"""
+Derivation of all keys, including client keys, from the cluster secret.
 
 The secret authenticates *the cluster*: any holder of it can pose as any node. It must be random, because anyone who
 has recorded one handshake can test guesses offline, and would soon find a secret that a person had chosen.
@@ -7,7 +8,7 @@ A *client key* is restricted. Its handshake keys are derived from the secret and
 date. The holder states the claims in its HELLO, and the member derives the same keys again. So members store nothing, and a
 holder that changes its claims no longer has the matching keys.
 
-Wire: the keys are derived as follows. Changing a label or a parameter makes new nodes incompatible with old nodes::
+The keys are derived as follows. Changing a label or a parameter makes new nodes incompatible with old nodes::
 
     secret        "coord1-" base64url(ikm), ikm = 32 random bytes
     every key     HKDF-SHA256(ikm, salt = SHA-256("coordlib 1" | 0 | cluster),
@@ -232,8 +233,9 @@ class EpochKeys:
     @property
     def curve(self) -> CurveKeys:
         """
-        The transport's Curve25519 keys, which are computed on demand because an in-process transport does not need
-        them.
+        The transport's Curve25519 keys.
+
+        They are computed on demand, because an in-process transport does not need them.
         """
         server, client = self._curve_secrets
         return CurveKeys(self._curve_server_public or public_key(server), server, public_key(client), client)
@@ -273,8 +275,9 @@ class EpochKeys:
 
 class ClusterKeys:
     """
-    The keys of one cluster, newest epoch first. Outgoing handshakes start with the first epoch, and all epochs are
-    accepted.
+    The keys of one cluster, with one set of keys (an *epoch*) for each configured secret, newest first.
+
+    Outgoing handshakes try the newest epoch first. Incoming handshakes may use any epoch.
 
     To rotate the secret without stopping the cluster, give the nodes `[new, old]` one at a time, and then give them
     `[new]`. A node that still has only `[old]` refuses the new epoch, so a peer that connects to it falls back to the
@@ -331,7 +334,7 @@ class ClusterKeys:
 
     @property
     def curve(self) -> tuple[CurveKeys, ...]:
-        """The transport's key pairs for each epoch. The transport connects with the first set, and accepts all of them."""
+        """The transport's key pairs for each secret. Outgoing connections use the first set, and incoming ones may use any."""
         self._ensure_usable()
         return tuple(epoch.curve for epoch in self.epochs)
 

@@ -136,8 +136,7 @@ class RecordLayout:
 
     def write(self, records: Iterable[Any], parts: list[bytes]) -> None:
         """
-        Encode `records` and append the bytes to `parts`. Size limits are not checked here, because the receiver checks
-        them.
+        Encode `records` and append the bytes to `parts`. Size limits are checked only by the receiver.
 
         Raises:
             struct.error, TypeError, ValueError: A value does not match the type of its field.

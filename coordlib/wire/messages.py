@@ -4,7 +4,7 @@ The messages that nodes and clients exchange, apart from Raft's own. This module
 Every message is a NamedTuple, and `wire/schema.py` derives its decoder from the annotations. Messages do not name their
 sender, because the authenticated channel already provides the sender's node, role and incarnation.
 
-Wire: the order and meaning of the fields are part of the wire format; see docs/internals/formats.md.
+The order and meaning of the fields are part of the wire format; see docs/internals/formats.md.
 """
 
 # `from __future__ import annotations` is omitted because every process would have to compile each annotation at
@@ -61,7 +61,7 @@ __all__ = [
 
 
 TRANSACTION_COUNTS: Final = Struct(">III")
-"""The body of a keep-alive: the client's commits and aborts since the previous one, and its keep-alive interval in ms."""
+"""The body of a keep-alive: the client's commit and abort counts since the last keep-alive, and its interval in ms."""
 
 
 class RequestKind(IntEnum):
@@ -127,8 +127,8 @@ NOTICE_ID: Final = 0
 """
 The request id that marks a reply as an unsolicited notice from the leader.
 
-Wire: no request uses this id. The notice is [0, session, sequence, token, demand], for an acquisition that holds its
-lock.
+The wire protocol reserves this id, so no request uses it. A notice concerns a lock that has been granted, and its body
+is [0, session, sequence, token, demand].
 """
 
 
@@ -145,8 +145,9 @@ class Replies(NamedTuple):
 
 class LeaderInfo(NamedTuple):
     """
-    A message that informs a client of the current leader. A member sends it when the client attaches, and on every
-    change.
+    A message that informs a client of the current leader.
+
+    A member sends it when the client connects, and whenever the information changes.
     """
 
     term: int
@@ -198,9 +199,8 @@ class Announce(NamedTuple):
     last_index: int  # highest position that the sender's log has reached, even if it was truncated since
     last_term: int
     known_disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) as known to the sender; b"" if unknown
-    remembered_term: (
-        int  # highest position that the *receiver's* disk has acknowledged to the sender; 0, 0: none
-    )
+    # The last log entry that the *receiver* has acknowledged to the sender as durable. Both fields are 0 if there is none.
+    remembered_term: int
     remembered_index: int
     wants_answer: bool  # the sender has not received the receiver's announcement yet
     # The candidate that the sender supports to form the cluster; "" if undecided or already formed.
@@ -221,8 +221,9 @@ class Profile(NamedTuple):
 
 class Form(NamedTuple):
     """
-    An invitation from the candidate that is forming a new cluster. The receiver joins if its disk is empty and is
-    listed.
+    An invitation to join a new cluster, sent by the member that is forming it.
+
+    The receiver joins if its disk is empty and is listed in `disks`.
     """
 
     cluster_uuid: bytes
@@ -246,8 +247,9 @@ class MemberList(NamedTuple):
 
 class Refusal(NamedTuple):
     """
-    A message stating that the sender does not accept the receiver. The receiver stops, and reports `message` as the
-    reason.
+    A message stating that the sender does not accept the receiver as a peer.
+
+    The receiver shuts down, and reports `message` as the reason.
     """
 
     code: str
@@ -256,8 +258,9 @@ class Refusal(NamedTuple):
 
 class MemberStatus(NamedTuple):
     """
-    A member's report of its progress, clock, delays and free disk space, which it sends to the leader about once a
-    second.
+    A member's report of its progress, clock, delays and free disk space.
+
+    Each member sends this to the leader about once a second.
     """
 
     applied_index: int
@@ -267,7 +270,7 @@ class MemberStatus(NamedTuple):
 
 
 class SnapshotChunk(NamedTuple):
-    """A message carrying up to 256 KiB of a snapshot file. The chunks are sent in order on the bulk lane."""
+    """A message carrying up to 256 KiB of a snapshot file. Chunks are sent in order, through the queue for bulk data."""
 
     term: int
     meta: SnapshotMeta
@@ -293,7 +296,7 @@ class SnapshotAck(NamedTuple):
 
 
 class EventsChunk(NamedTuple):
-    """A message carrying stream events that a snapshot depends on. It is sent on the bulk lane."""
+    """A message carrying stream events that a snapshot depends on. It is sent through the queue for bulk data."""
 
     term: int
     index: int  # type: ignore[assignment]  # of the snapshot; hides tuple.index()
@@ -324,8 +327,9 @@ class StatusReply(NamedTuple):
 
 class Serving(NamedTuple):
     """
-    An announcement that an application accepts calls on this connection, sent every few seconds to each connected
-    member.
+    An announcement that an application accepts service calls on this connection.
+
+    The application sends it to each connected member every few seconds.
     """
 
     session: int  # the application's session, or 0 if it no longer accepts calls
