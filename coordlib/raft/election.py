@@ -66,7 +66,7 @@ class ElectionState:
         self.is_timer_due = False
         self.deadline = now + self._timeout
 
-    def hear(self, leader: str) -> None:
+    def record_leader_contact(self, leader: str) -> None:
         """
         Record a message from `leader`.
 

@@ -640,7 +640,7 @@ class RawNode:
                 self.counters["two_leaders"] += 1  # some node voted twice; never follow both
                 return False
             self._become_follower(term, sender)
-        self._election.hear(sender)
+        self._election.record_leader_contact(sender)
         return True
 
     def _handle_append(self, sender: str, message: AppendEntries) -> None:

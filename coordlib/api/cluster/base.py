@@ -31,7 +31,7 @@ from coordlib.errors import (
     ConfigError,
     UsageError,
 )
-from coordlib.node.client.driver import ClientDriver, Learnt
+from coordlib.node.client.driver import ClientDriver, KnownCluster
 from coordlib.settings import load_client, load_member, make_client_settings, timing_of
 from coordlib.sharding import check_count
 from coordlib.transport.registry import find_transport
@@ -378,12 +378,12 @@ def _start_recovery(node: ClusterNode) -> None:
 
 def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:
     """Create the node for a client. It connects to shard 0, unless the settings select a specific shard."""
-    learnt = Learnt({})
+    known = KnownCluster({})
 
     def make_driver(is_inherited: bool) -> NodeDriver:
         # Locks and maps rely on the number of shards that an earlier driver has learned.
         count = node.shard_count if settings.group is None else 0
-        return ClientDriver(settings.for_shard(0, count) if count else settings, learnt=learnt)
+        return ClientDriver(settings.for_shard(0, count) if count else settings, known=known)
 
     node: ClusterNode = ClusterNode(
         make_driver,
@@ -414,7 +414,7 @@ def _member_node(
     make_supervisor = _supervisor_maker(
         settings, in_thread=isolation == "thread" or not settings.local_socket
     )
-    learnt = Learnt(dict(settings.members))
+    known = KnownCluster(dict(settings.members))
     last: list[Supervisor] = []  # the latest driver's supervisor, possibly from the parent process
 
     def make_driver(is_inherited: bool) -> NodeDriver:
@@ -424,7 +424,7 @@ def _member_node(
         )
         last[:] = [supervisor]
         client = current.for_client(f"{settings.node or 'client'}.{os.getpid()}")
-        return ClientDriver(client, supervisor=supervisor, learnt=learnt)
+        return ClientDriver(client, supervisor=supervisor, known=known)
 
     node = ClusterNode(
         make_driver,

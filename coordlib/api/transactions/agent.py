@@ -65,7 +65,7 @@ UNFINISHED_MAX: Final = 10_000
 """The maximum number of transactions queued for finishing. Any others are left to the periodic recovery searches."""
 
 HELPERS: Final = 8
-FINISHERS: Final = 8
+RECOVERY_THREADS: Final = 8
 
 
 def _log_failure(error: BaseException) -> None:
@@ -171,7 +171,9 @@ class RecoveryAgent:
         self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
         # A separate pool, because waiting for a dead participant can take a minute and a half.
-        self._finishers = WorkerPool("coordlib-transactions-finish", FINISHERS, on_error=_log_failure)
+        self._recovery_pool = WorkerPool(
+            "coordlib-transactions-finish", RECOVERY_THREADS, on_error=_log_failure
+        )
         self._tasks: set[asyncio.Task[None]] = set()  # event loops keep only weak references
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -231,12 +233,12 @@ class RecoveryAgent:
     def finish_later(self, unfinished: Unfinished) -> None:
         """Finish a transaction in the background, unless that is already happening."""
         gtid = unfinished.gtid
-        if self._is_closed or self._finishers.backlog >= UNFINISHED_MAX or gtid in self._unfinished:
+        if self._is_closed or self._recovery_pool.backlog >= UNFINISHED_MAX or gtid in self._unfinished:
             return
         try:
             self._unfinished.add(gtid)
             abandon_branches(unfinished.participants)
-            self._finishers.submit(partial(self._finish, unfinished))
+            self._recovery_pool.submit(partial(self._finish, unfinished))
         except BaseException:
             self._unfinished.discard(gtid)
             raise
@@ -261,7 +263,7 @@ class RecoveryAgent:
         oldest_ms = min(map(mint_ms_of, waiting), default=0)
         return {
             "live": len(self._running | self._unfinished),
-            "backlog": self._helpers.backlog + self._finishers.backlog,
+            "backlog": self._helpers.backlog + self._recovery_pool.backlog,
             "in_doubt": len(waiting),
             "in_doubt_oldest_ms": max(0, self.gtids.estimate_ms() - oldest_ms) if waiting else 0,
             "counters": dict(sorted(self.context.counters.copy().items())),
@@ -307,7 +309,7 @@ class RecoveryAgent:
             self._is_closed = True
             thread, self._thread = self._thread, None
         self._wake.put(None)
-        for pool in (self._helpers, self._finishers):
+        for pool in (self._helpers, self._recovery_pool):
             pool.close(max(0, deadline_ms - self.clock()) / 1000)
         if thread is not None:
             join(thread, max(0, deadline_ms - self.clock()) / 1000)

@@ -32,7 +32,7 @@ class Coordinator:
         self.gtids = self.agent.gtids
         self.context = self.agent.context
         self._node = node
-        self._naming = threading.RLock()
+        self._gtid_lock = threading.RLock()
 
     def ensure_gtid_gen(self, scope: Scope) -> OpGen[None]:
         """Assign the transaction a global id if it has none yet. Participants use the id to look up the outcome."""
@@ -42,7 +42,7 @@ class Coordinator:
             return
         scope.buffer.stop_waiting_for_turns()  # a participant may lock rows that the holder of a turn needs
         gtid, now_ms = yield from self.gtids.mint_gen()
-        with self._naming:
+        with self._gtid_lock:
             if not work.gtid:  # otherwise another task was faster, and participants may already know its gtid
                 work.node = self.agent.process_name
                 work.node_tag = node_tag(work.node)

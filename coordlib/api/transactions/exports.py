@@ -154,7 +154,7 @@ class ExportedCall:
 
     def _timed_out(self) -> TransactionAborted:
         work = self._scope.work
-        self._scope.node.component(Coordinator).gtids.doubt_time()
+        self._scope.node.component(Coordinator).gtids.invalidate_time()
         hint = _OWN_ROWS if len(work.participants) > 1 else ""
         return work.abort_later("deadline", f"it timed out before {self._callee.label} had finished{hint}")
 

@@ -21,7 +21,7 @@ class GtidSource:
     A thread-safe source of global transaction ids (gtids), which also estimates the cluster's transaction time.
 
     Transaction time is the cluster-wide clock for transaction deadlines. It pauses while the cluster is down, so the
-    estimate is refreshed in each new session and after `doubt_time`. The generator methods raise `NoQuorum` if the
+    estimate is refreshed in each new session and after `invalidate_time`. The generator methods raise `NoQuorum` if the
     cluster does not respond in time.
     """
 
@@ -69,7 +69,7 @@ class GtidSource:
         if not self._synchronised_session:
             yield from self._synchronise_gen(self._node.driver.view.session_id)
 
-    def doubt_time(self) -> None:
+    def invalidate_time(self) -> None:
         """
         Mark the estimate of transaction time as stale, so that the next transaction fetches the time again.
 

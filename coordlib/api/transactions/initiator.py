@@ -151,11 +151,11 @@ class TransactionInitiator:
         try:
             result = yield from once_routable(buffer.shard, commit_gen(record, self._coordinator.context))
         except TransactionOutcomeUnknown:
-            self._coordinator.gtids.doubt_time()
+            self._coordinator.gtids.invalidate_time()
             raise
         except TransactionAborted as error:
             if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
-                self._coordinator.gtids.doubt_time()
+                self._coordinator.gtids.invalidate_time()
             if isinstance(error.__cause__, BranchFailed) and (own_error := error.__cause__.for_caller):
                 raise own_error from own_error.__cause__  # what the ORM's own commit would have raised
             raise

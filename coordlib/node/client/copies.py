@@ -192,7 +192,7 @@ class Copies:
     def _warn(self, event: str, text: str) -> None:
         if self._now >= self._warned_ms.get(event, -WARNING_MS) + WARNING_MS:
             self._warned_ms[event] = self._now
-            self._out.say(logging.WARNING, event, text)
+            self._out.log(logging.WARNING, event, text)
 
     def _load_gen(self, name: bytes) -> OpGen[None]:
         table, since, start, revision = BytesTable(self.maps.context), 0, b"", None

@@ -255,7 +255,7 @@ class ClientKernel:
                 if message.term >= self._term and message.leader and is_news:
                     self.counters["leader_changes"] += 1
                     text = f"{message.leader!r} leads term {message.term}"
-                    self.out.say(logging.INFO, "leader.changed", text, term=message.term)
+                    self.out.log(logging.INFO, "leader.changed", text, term=message.term)
                     # Requests sent to the previous leader may be lost. The sender of this message can forward them to
                     # the new leader.
                     self._term, self._leader = message.term, message.leader
@@ -270,7 +270,7 @@ class ClientKernel:
                         answer(name, cbor.decode(message.body))
                     except cbor.CBORError as error:
                         text = f"the status of {name!r} cannot be read: {error}"
-                        self.out.say(logging.WARNING, "status.unreadable", text)
+                        self.out.log(logging.WARNING, "status.unreadable", text)
             elif isinstance(message, RoutedCall | RoutedReply):
                 self.calls.receive(name, message, now)
             elif isinstance(message, GossipQuery | GossipReply):
@@ -279,7 +279,7 @@ class ClientKernel:
                 self.log_lines.append(message)
             elif isinstance(message, Refusal):
                 text = f"member {name!r} refused this client: {message.message}"
-                self.out.say(logging.ERROR, "refused", text, peer=name)
+                self.out.log(logging.ERROR, "refused", text, peer=name)
 
     def _check_group(self, name: str, group: int, message: Any, now: int) -> bool:
         """
@@ -329,7 +329,7 @@ class ClientKernel:
                 f"member {name!r} belongs to another cluster of the same name, and is not used: check its "
                 "data_dir. If the cluster was recreated on purpose, restart this process"
             )
-            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self.out.log(logging.ERROR, "cluster.differs", text, peer=name)
             self.mismatches[name] = text
             self.peer_down(name)
             return False
@@ -339,7 +339,7 @@ class ClientKernel:
                 "This client uses it now. Data and fencing tokens may have gone back: check the data_dir "
                 "of the members, and restart this process"
             )
-            self.out.say(logging.ERROR, "cluster.differs", text, peer=name)
+            self.out.log(logging.ERROR, "cluster.differs", text, peer=name)
             self._term, self._leader = 0, ""
         self._cluster_of[name] = cluster_uuid
         if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
@@ -416,7 +416,7 @@ class ClientKernel:
                     "this node is stopping before any member has received its latest writes to eventual "
                     "maps, so they may be lost"
                 )
-                self.out.say(logging.ERROR, "eventual.not-delivered", text)
+                self.out.log(logging.ERROR, "eventual.not-delivered", text)
             self.session.closed()
             return True
         return False

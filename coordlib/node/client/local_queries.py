@@ -113,7 +113,7 @@ class LocalClient:
                 self._end(
                     asked, request, reply.body, None if is_success else commands.error_reply(reply.body)
                 )
-        elif member == self.member and not self._leave(now):
+        elif member == self.member and not self._switch_member(now):
             asked.late_ms = now + SILENCE_MS
             self.outgoing.append(asked.query)
 
@@ -140,11 +140,11 @@ class LocalClient:
             self.ask_again(now)
         elif self.member not in members:
             self.member = None
-            self._leave(now)
+            self._switch_member(now)
         elif (has_more or chose_blindly) and self.member == leader != preferred:
-            self._leave(now)
+            self._switch_member(now)
 
-    def _leave(self, now: int) -> bool:
+    def _switch_member(self, now: int) -> bool:
         """Switch all queries to another member. Return False if there is no other member."""
         others = [name for name in self._members if name != self.member]
         others = [name for name in others if name != self._leader] or others
@@ -175,7 +175,7 @@ class LocalClient:
                 else:
                     self.timer.no_later_than(request.deadline_ms)
             is_silent = is_silent or (bool(asked.requests) and now >= asked.late_ms)
-        if is_silent and not self._leave(now):
+        if is_silent and not self._switch_member(now):
             self.ask_again(now)
         for asked in self._asked.values():
             self.timer.no_later_than(asked.late_ms)

@@ -18,8 +18,8 @@ from coordlib.ops.request import SessionView
 
 __all__ = ["Supervisor"]
 
-LOOK_SECONDS_MIN: Final = 0.002
-LOOK_SECONDS_MAX: Final = 0.25
+CHECK_SECONDS_MIN: Final = 0.002
+CHECK_SECONDS_MAX: Final = 0.25
 """The longest interval between two checks of the member. Checks become less frequent the longer it is down."""
 
 SETTLE_MS: Final = 10_000
@@ -110,7 +110,7 @@ class Supervisor:
         try:
             while not self._stopping.is_set():
                 now = monotonic_ms()
-                is_right = self._look(now)
+                is_right = self._check_member(now)
                 is_up = is_right and self._client.leader_of_member is not None
                 if is_up:
                     self._note_member(now)
@@ -122,9 +122,9 @@ class Supervisor:
                 elif now >= settle_ms:
                     self.settled.set()
                 if is_up and self.settled.is_set():
-                    seen_ms, pause_seconds = now, LOOK_SECONDS_MAX
+                    seen_ms, pause_seconds = now, CHECK_SECONDS_MAX
                 else:
-                    pause_seconds = min(max(LOOK_SECONDS_MIN, (now - seen_ms) / 20_000), LOOK_SECONDS_MAX)
+                    pause_seconds = min(max(CHECK_SECONDS_MIN, (now - seen_ms) / 20_000), CHECK_SECONDS_MAX)
                 self._stopping.wait(pause_seconds)
         except Exception as error:
             log.exception("coordlib: the supervisor of the member failed", extra={"event": "node.bug"})
@@ -134,7 +134,7 @@ class Supervisor:
         finally:
             self.settled.set()
             try:
-                self._leave()
+                self._release_member()
             finally:
                 self._stopped.set()
 
@@ -161,7 +161,7 @@ class Supervisor:
         event = "member.final" if is_final else "member.failed"
         log.critical("%s: the member of this host %s", self._client.label, text, extra={"event": event})
 
-    def _look(self, now: int) -> bool:
+    def _check_member(self, now: int) -> bool:
         """
         Check on this host's member, and start it if necessary.
 
@@ -169,6 +169,6 @@ class Supervisor:
         """
         raise NotImplementedError
 
-    def _leave(self) -> None:
+    def _release_member(self) -> None:
         """Stop the member and wait for it to exit, unless another cluster object still needs it."""
         raise NotImplementedError

@@ -204,6 +204,6 @@ class Effects:
     def send_client(self, route: bytes, message: Any) -> None:
         self.client_sends.setdefault(route, []).append((self.group, message))
 
-    def say(self, level: int, name: str, message: str, **fields: Any) -> None:
+    def log(self, level: int, name: str, message: str, **fields: Any) -> None:
         """Queue a human-readable log message under the event name `name`."""
         self.events.append(LogEvent(level, name, message, fields))

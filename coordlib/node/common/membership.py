@@ -44,7 +44,7 @@ class Membership:
         self.version = self.revision = 0
         self.on_change: Callable[[], None] = lambda: None
         self._hints: dict[str, str] = {}  # endpoints that other members use
-        self._attempts: Counter[tuple[str, int]] = Counter()  # see `look_elsewhere`
+        self._attempts: Counter[tuple[str, int]] = Counter()  # see `try_next_endpoint`
         self._set_records(MemberRecord(name) for name in endpoints)
 
     def _set_records(self, records: Iterable[MemberRecord]) -> None:
@@ -132,7 +132,7 @@ class Membership:
             self._hints |= lacking
             self._set_records(self.records.values())
 
-    def look_elsewhere(self, name: str) -> None:
+    def try_next_endpoint(self, name: str) -> None:
         """Switch to the alternative endpoint of an unresponsive member, if it has one."""
         record = self.records[name]
         if len(self._places(record)) > 1:

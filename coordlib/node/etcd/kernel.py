@@ -125,7 +125,7 @@ class EtcdKernel(MemberKernel):
     def _met(self, name: str) -> None:
         self._link_up(name)
         if name == self.log.leader:
-            self._tell_status(self._now)
+            self._report_status(self._now)
 
     def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
         """Ignore messages from an unknown node, because membership is determined only by etcd."""
@@ -154,6 +154,6 @@ class EtcdKernel(MemberKernel):
         if now >= self._close_deadline:
             if not self._are_maps_kept:
                 text = "this member stops before etcd has its latest changes of eventual maps: unflushed writes may be lost"
-                self.out.say(logging.ERROR, "eventual.not-saved", text)
+                self.out.log(logging.ERROR, "eventual.not-saved", text)
             return True
         return self._are_maps_kept and super().has_left(now) and self.log.leave()

@@ -312,7 +312,7 @@ class EtcdLog:
         # Crashed members' leases have expired by then.
         elif self._now - self._reached_ms >= 2 * self._lease_ms:
             text = f"this member cannot reach {', '.join(missed)}, so it hands over the leadership"
-            self._out.say(logging.WARNING, "leader.transfer", text)
+            self._out.log(logging.WARNING, "leader.transfer", text)
             self.transfer_leadership(missed[self.term % len(missed)])
 
     def tick(self, now: int) -> None:
@@ -370,7 +370,7 @@ class EtcdLog:
     def _warn(self, reason: str) -> None:
         if self._now >= self._warning_ms:
             self._warning_ms = self._now + WARN_EVERY_MS
-            self._out.say(logging.WARNING, "etcd.failed", f"a request is tried again: {reason}")
+            self._out.log(logging.WARNING, "etcd.failed", f"a request is tried again: {reason}")
 
     # -- the log: one request at a time --------------------------------------------------------------------
 
@@ -490,7 +490,7 @@ class EtcdLog:
             )
             self._poll_ms = 0
             if (yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first)).is_done:
-                self._out.say(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
+                self._out.log(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
             return False
         keyring.read(found[CLUSTER])
         if known not in (b"", keyring.cluster_uuid):
@@ -510,7 +510,7 @@ class EtcdLog:
             if key in found and not self._keyring.is_authentic(key, found[key]):
                 value = found.pop(key)
                 text = f"the key {key.decode()!r} in etcd has a value that no member has written, so it is deleted"
-                self._out.say(logging.WARNING, "etcd.stray-key", text)
+                self._out.log(logging.WARNING, "etcd.stray-key", text)
                 yield Txn(() if value == _EMPTY else (Compare(key, value),), (DeleteOp(key),))
 
     def _close_gen(self, cause: str, cluster: bytes) -> EtcdGen[NoReturn]:

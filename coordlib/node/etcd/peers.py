@@ -59,7 +59,7 @@ class EtcdPeers:
             text = (
                 f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
             )
-            self._out.say(logging.WARNING, "etcd.stray-key", text)
+            self._out.log(logging.WARNING, "etcd.stray-key", text)
         records = {
             name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
             for name, member in self.members.items()

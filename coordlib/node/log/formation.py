@@ -99,7 +99,7 @@ class Formation:
         """Handle a formation message from the member `name`. Return False for any other kind of message."""
         if type(message) is Announce:
             if (
-                self._peers.heard(name, message)
+                self._peers.record_announcement(name, message)
                 and message.cluster_uuid
                 and not self._peers.membership.version
             ):
@@ -228,7 +228,7 @@ class Formation:
         This node belongs to the cluster once the write is durable.
         """
         self._disk.change(cluster_uuid=cluster_uuid, disks=disks, backs="")
-        self._out.say(
+        self._out.log(
             logging.INFO,
             "cluster.formed",
             f"{how}: id {cluster_uuid.hex()[:12]}",

@@ -131,7 +131,7 @@ class Peers:
             peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
             if peer.missed_seconds > SEARCH_SECONDS:
                 peer.missed_seconds = 1
-                self.membership.look_elsewhere(name)
+                self.membership.try_next_endpoint(name)
 
     def take_member_list(self, member_list: MemberList) -> bool:
         """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
@@ -228,7 +228,7 @@ class Peers:
 
     # -- what peers announce
 
-    def heard(self, name: str, announce: Announce) -> bool:
+    def record_announcement(self, name: str, announce: Announce) -> bool:
         """Record a peer's announcement. Return False if both nodes are forming a cluster but have different member lists."""
         peer = self.known[name]
         peer.announce = announce
@@ -244,7 +244,7 @@ class Peers:
             f"member {name!r} was given a different list of members from this node "
             f"({', '.join(self.membership.endpoints)}): give every member the same list, then restart"
         )
-        self._out.say(logging.ERROR, "members.differ", peer.problem, peer=name)
+        self._out.log(logging.ERROR, "members.differ", peer.problem, peer=name)
         return False
 
     def compare_position(self, name: str, announce: Announce) -> None:
@@ -255,7 +255,7 @@ class Peers:
         is_late = peer.acknowledged_by == peer.incarnation
         peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_late
         if peer.is_behind:
-            self._out.say(
+            self._out.log(
                 logging.ERROR,
                 "disk.behind",
                 f"member {name!r} came back with less than its disk had acknowledged (entry {announce.last_index} "
@@ -284,7 +284,7 @@ class Peers:
             peer.problem = f"the disk of member {name!r} is new and not recorded yet"
         elif known != announce.disk_id:
             peer.problem = _wrong_disk(name, known, announce.disk_id)
-            self._out.say(logging.ERROR, "disk.differs", peer.problem, peer=name)
+            self._out.log(logging.ERROR, "disk.differs", peer.problem, peer=name)
             return Refusal("disk-differs", peer.problem)
         else:
             peer.problem = ""
@@ -308,7 +308,7 @@ class Peers:
         )
         if peer.problem != problem:
             peer.problem = problem
-            self._out.say(logging.ERROR, "cluster.differs", problem, peer=name)
+            self._out.log(logging.ERROR, "cluster.differs", problem, peer=name)
         return False
 
     def check_own_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:

@@ -136,7 +136,7 @@ class SnapshotSenders:
     def start(self, follower: str, now: int) -> None:
         self.transfers[follower] = _Transfer(now)
         text = f"sending a snapshot to {follower!r}: its log is too far behind"
-        self._out.say(logging.INFO, "snapshot.send", text, peer=follower)
+        self._out.log(logging.INFO, "snapshot.send", text, peer=follower)
 
     def stop(self, follower: str) -> None:
         """Abort the transfer to `follower`, if there is one, and report the failure to the Raft core."""
@@ -300,7 +300,7 @@ class SnapshotReceiver:
             self._sink.feed(chunk.data)
         except CoordError as error:
             text = f"the snapshot from {sender!r} cannot be read: {error}"
-            self._out.say(logging.ERROR, "snapshot.unreadable", text, peer=sender)
+            self._out.log(logging.ERROR, "snapshot.unreadable", text, peer=sender)
             self._abort()
             return _ack(chunk, 0, is_refused=True)
         disk.append(WriteSnapshot(RECEIVED, chunk.data))
@@ -355,7 +355,7 @@ class SnapshotReceiver:
         assert sink is not None and self._meta is not None and self._meta.index == meta.index
         self._forget()
         text = f"installed a snapshot at index {meta.index}"
-        self._out.say(logging.INFO, "snapshot.installed", text, index=meta.index, term=meta.term)
+        self._out.log(logging.INFO, "snapshot.installed", text, index=meta.index, term=meta.term)
         return sink
 
     def _abort(self) -> None:

@@ -120,7 +120,7 @@ class DiskSpace:
             if now >= self._next_warning_ms:
                 self._next_warning_ms = now + WARNING_EVERY_MS
                 text = f"the disk is nearly full. Without room for events, appends raise QuotaExceeded: {DISK_REMEDY}"
-                self._out.say(logging.WARNING, "disk.nearly-full", text)
+                self._out.log(logging.WARNING, "disk.nearly-full", text)
         if (
             streams.keep_ms
             and streams.first < streams.next

@@ -104,7 +104,7 @@ class Leadership:
                 f"this member stalled {STALLS_MAX} times for {self._stall_ms} ms or more, so it lets others lead for now. "
                 "Check its disk, and the load of its process"
             )
-            self._out.say(logging.WARNING, "leader.unfit", text)
+            self._out.log(logging.WARNING, "leader.unfit", text)
         profiles.set_fit(is_fit)
         for name in () if raft.is_transferring else self._successors(raft):
             is_better = self._rank(raft, name) > self._rank(raft, raft.node_id)
@@ -174,6 +174,6 @@ class Leadership:
 
     def _begin(self, raft: Consensus, name: str, reason: str) -> None:
         raft.transfer_leadership(name)
-        self._out.say(
+        self._out.log(
             logging.INFO, "leader.transfer", f"handing the leadership to {name!r}: {reason}", peer=name
         )

@@ -41,9 +41,9 @@ class Profiles:
         if is_fit != self.own.is_fit:
             self.own = self._peers.profile = self.own._replace(is_fit=is_fit)
             for name in self._peers.known:
-                self.tell(name)
+                self.send_to(name)
 
-    def tell(self, name: str) -> None:
+    def send_to(self, name: str) -> None:
         """Send this member's profile to the peer `name`."""
         self._out.send(name, self.own)
 

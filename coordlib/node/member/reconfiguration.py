@@ -155,4 +155,4 @@ class Reconfiguration:
             text = "; ".join(
                 f"{part} {', '.join(names)}" for part, names in wanted._asdict().items() if names
             )
-            self._out.say(logging.INFO, "members.configured", f"new configuration: {text}")
+            self._out.log(logging.INFO, "members.configured", f"new configuration: {text}")

@@ -108,7 +108,7 @@ class Scrubber:
         if self._events.damage and now >= self._repair_ms:
             repair = self._repair or self._begin_repair(now)
             if repair is not None:
-                self._go_on(repair, now)
+                self._continue_repair(repair, now)
                 # The other members may have dropped the event, in which case this member needs a snapshot without it.
                 group.release_events(repair.wanted + 1)
         self.schedule()
@@ -149,11 +149,11 @@ class Scrubber:
         if due_ms > now:
             self._repair_ms = now + STEP_EVERY_MS  # another damaged file may be found in the meantime
             return None
-        self._say(logging.WARNING, "events.damaged", file, "It is being repaired. Check the disk")
+        self._log_once(logging.WARNING, "events.damaged", file, "It is being repaired. Check the disk")
         self._repair = _Repair(file)
         return self._repair
 
-    def _go_on(self, repair: _Repair, now: int, events: Sequence[bytes] = ()) -> None:
+    def _continue_repair(self, repair: _Repair, now: int, events: Sequence[bytes] = ()) -> None:
         """
         Take the next step in repairing an event file: copy intact events, or ask a peer for the damaged ones.
 
@@ -174,7 +174,7 @@ class Scrubber:
         if file not in storage.damage:
             self._end_repair(file)
             self._repaired += 1
-            self._out.say(
+            self._out.log(
                 logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}"
             )
         elif wanted:
@@ -194,7 +194,7 @@ class Scrubber:
     def _put_off(self, file: int, now: int) -> None:
         self._repair = None
         self._retry_ms[file] = now + RETRY_MS
-        self._say(logging.ERROR, "events.unrepaired", file, _REMEDY)
+        self._log_once(logging.ERROR, "events.unrepaired", file, _REMEDY)
 
     def receive(self, name: str, message: EventsQuery | EventsReply, now: int) -> None:
         """Answer a trusted member's request for events, or continue the current repair with the events in its reply."""
@@ -205,16 +205,16 @@ class Scrubber:
                 events = self._events.read(message.position, STEP_EVENTS, REPLY_BYTES)
             self._out.send(name, EventsReply(message.position, tuple(events)))
         elif repair is not None and (repair.wanted, repair.asked[-1:]) == (message.position, [name]):
-            self._go_on(repair, now, message.events)
+            self._continue_repair(repair, now, message.events)
         self.schedule()
 
     # -- status
 
-    def _say(self, level: int, name: str, file: int, advice: str) -> None:
+    def _log_once(self, level: int, name: str, file: int, advice: str) -> None:
         """Log a message about the damage to `file`, unless the log event `name` has already been emitted for that file."""
         if (file, name) not in self._reported:
             self._reported.add((file, name))
-            self._out.say(level, name, f"{self._events.damage[file]}. {advice}")
+            self._out.log(level, name, f"{self._events.damage[file]}. {advice}")
 
     def status(self) -> dict[str, Any]:
         damage = self._events.damage

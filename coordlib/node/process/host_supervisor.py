@@ -90,7 +90,7 @@ class HostSupervisor(Supervisor):
         self._reported = ""  # the last problem that could not be recorded in the directory
         self._has_compared = False
 
-    def _look(self, now: int) -> bool:
+    def _check_member(self, now: int) -> bool:
         try:
             if self._attachment is None and self._is_guest():
                 self._reconnect_if_replaced()
@@ -306,7 +306,7 @@ class HostSupervisor(Supervisor):
             self._reported = problem
             self._report(problem, is_final=is_final)
 
-    def _leave(self) -> None:
+    def _release_member(self) -> None:
         try:
             if self._server is not None:
                 self._finish_server(self._server)

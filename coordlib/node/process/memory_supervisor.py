@@ -41,7 +41,7 @@ class MemorySupervisor(Supervisor):
         self.member = MemberDriver(settings, disk.storage, disk.maps)
         self._has_begun = self._is_announced = False
 
-    def _look(self, now: int) -> bool:
+    def _check_member(self, now: int) -> bool:
         member = self.member
         if not self._has_begun:
             self._has_begun = True
@@ -55,5 +55,5 @@ class MemorySupervisor(Supervisor):
             self._fail_start(member.error)
         return member.error is None
 
-    def _leave(self) -> None:
+    def _release_member(self) -> None:
         self.member.stop(STOP_SECONDS)

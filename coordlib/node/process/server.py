@@ -181,7 +181,7 @@ class _LogForwarder(logging.Handler):
             for name, value in vars(record).items()
             if name not in self._standard
         }
-        self._driver.tell_log(LogLine(record.levelno, text, cbor.encode(fields)))
+        self._driver.forward_log(LogLine(record.levelno, text, cbor.encode(fields)))
 
 
 def main() -> None:
@@ -214,7 +214,7 @@ def main() -> None:
     with contextlib.suppress(OSError):  # the process that started this one may have exited
         MemberDirectory(settings).remove_if_unused()
     with contextlib.suppress(OSError):
-        for line in server.driver.untold_log():
+        for line in server.driver.unsent_log_lines():
             if line.level >= logging.WARNING:
                 sys.stderr.write(f"{line.text}\n")
         code, message = ("", "") if error is None else (error.code, error.message)

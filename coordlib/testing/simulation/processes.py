@@ -25,7 +25,7 @@ from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
 from coordlib.machine.effects import Applied
 from coordlib.node.client.copies import CopiedMaps
-from coordlib.node.client.driver import ClientDriver, Learnt
+from coordlib.node.client.driver import ClientDriver, KnownCluster
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.common.driver import BaseDriver
 from coordlib.node.common.effects import Effects, LogEvent, SaveStates
@@ -775,7 +775,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
         super()._begin(world, name)
         self.identity = f"{name} {self.start_number}"  # as `system.identify_process`
         self.supervisor = None  # the world starts the members
-        self._learnt = Learnt({})
+        self._known = KnownCluster({})
         self._submitted = deque()
         self._listeners: list[SessionListener] = []
         self.operations: dict[RunningOperation, None] = {}

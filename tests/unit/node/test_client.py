@@ -209,7 +209,7 @@ def test_a_log_line_goes_to_exactly_one_client_of_the_host() -> None:
         kernel.client_messages(route, [(0, ClientInfo(b"", 0, "", is_here))], 0)
     for route in (b"first", b"second"):
         kernel.out.client_sends.clear()
-        kernel.tell_log(line)
+        kernel.forward_log(line)
         assert kernel.out.client_sends == {route: [(0, line)]}
         kernel.client_gone(route)
     assert not kernel.has_log_reader
@@ -219,7 +219,7 @@ def test_log_lines_wait_for_an_application_of_the_host(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     member = leader_of(world)
-    member.tell_log(LogLine(30, "the disk is slow", b"\xa0"))
+    member.forward_log(LogLine(30, "the disk is slow", b"\xa0"))
     world.start_client("c1")
     world.run(500)
     assert "the disk is slow" not in caplog.messages

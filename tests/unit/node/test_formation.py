@@ -221,7 +221,7 @@ def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world:
     world.start_member("n1")
     peers = world.member("n1").kernel.peers
     announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
-    assert not peers.heard("n2", announce)
+    assert not peers.record_announcement("n2", announce)
     assert "waiting to join" in peers.known["n2"].problem
 
 

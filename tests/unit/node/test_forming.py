@@ -126,7 +126,7 @@ class Founders:
             peer.incarnation, peer.announce = sender_run, None
         if founder.peers.is_formed:
             if isinstance(message, Announce):
-                founder.peers.heard(sender, message)
+                founder.peers.record_announcement(sender, message)
                 self.answer(receiver, (sender,))
             return
         founder.hear(sender, message)

@@ -59,14 +59,14 @@ def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
 ) -> None:
     peers = member(*records)
     assert not peers.knows_this_disk("b")
-    assert peers.heard("b", announce), "the lists of members may differ once there is a cluster"
+    assert peers.record_announcement("b", announce), "the lists of members may differ once there is a cluster"
     assert type(peers.judge("b")) is answer
     assert (peers.known["b"].is_trusted, peers.knows_this_disk("b")) == (is_trusted, knows_this_disk)
 
 
 def test_a_member_stops_if_its_cluster_knows_it_by_another_disk() -> None:
     peers = member()
-    peers.heard("b", word(b"B", OURS, b"old"))
+    peers.record_announcement("b", word(b"B", OURS, b"old"))
     with pytest.raises(StartError, match="wiped, copied or swapped"):
         peers.judge("b")
 
@@ -111,8 +111,8 @@ def test_the_newest_member_list_of_this_cluster_wins(
 def test_a_newcomer_keeps_to_the_first_cluster_that_it_hears_of() -> None:
     """It has no member list to pass on before it has joined."""
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
-    assert peers.heard("b", word(b"B")), "its list of members may differ from that of a cluster"
-    peers.heard("b", word(b"B", b""))
+    assert peers.record_announcement("b", word(b"B")), "its list of members may differ from that of a cluster"
+    peers.record_announcement("b", word(b"B", b""))
     assert not peers.knows_this_disk("b")
     for cluster, version in ((b"", 9), (OURS, 5), (OTHER, 9), (OURS, 4)):
         assert not peers.take_member_list(LIST._replace(cluster_uuid=cluster, version=version))
@@ -151,7 +151,7 @@ def test_only_a_member_that_stays_away_is_looked_for_at_its_other_endpoint(is_up
 
 def test_a_new_record_stays_new_if_its_endpoint_changes_before_the_links_are_told() -> None:
     peers = member(A, B._replace(endpoint="moved", since=4))
-    peers.membership.look_elsewhere("b")
+    peers.membership.try_next_endpoint("b")
     peers.follow()
     assert peers._out.links["b"] == Redirect("moved", is_new_member=True)
 

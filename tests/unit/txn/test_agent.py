@@ -14,7 +14,7 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.transactions.agent import FINISHERS, FORGET_BATCH_MAX, HELPERS, RecoveryAgent
+from coordlib.api.transactions.agent import FORGET_BATCH_MAX, HELPERS, RECOVERY_THREADS, RecoveryAgent
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.common.driver import monotonic_ms
@@ -28,7 +28,7 @@ from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
 from tests.programs import until
 
-LEFT = HELPERS + FINISHERS
+LEFT = HELPERS + RECOVERY_THREADS
 GONE = 1 << 40  # no session has this number
 
 
