@@ -192,7 +192,7 @@ class FrameTransport(Protocol):
         Wait up to `timeout_seconds` for events, and return them. A timeout of 0 returns immediately.
 
         Each call returns at most a few thousand events, and leaves the rest queued. `wake` interrupts the wait. Invalid
-        input is dropped and reported as an event; it never raises an exception.
+        input is dropped and counted; it never raises an exception.
         """
 
     def wake(self) -> None:

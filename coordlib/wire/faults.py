@@ -36,13 +36,13 @@ class MalformedMessage(RemoteProtocolError):
 
 
 class UnsupportedVersion(RemoteProtocolError):
-    """A frame uses a wire version that this node does not support. The sender has been notified."""
+    """A frame uses a wire version that this node does not support."""
 
     code = "unsupported-version"
 
 
 class UnknownSession(RemoteProtocolError):
-    """A frame belongs to a session that this node never had or has since discarded. The sender has been notified."""
+    """A frame belongs to a session that this node never had or has since discarded."""
 
     code = "unknown-session"
 

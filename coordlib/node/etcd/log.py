@@ -117,7 +117,7 @@ class EtcdLog:
     """
     A replicated log that uses etcd, rather than Raft, to order entries and to elect a leader.
 
-    It implements `OrderedLog` for the group and `ReplicatedLog` for the kernel. The driver sends the requests that
+    It implements `OrderedLog` for the group and `MemberLog` for the kernel. The driver sends the requests that
     `take_requests` returns, and passes their replies to `replied`.
     """
 
