@@ -30,7 +30,7 @@ from coordlib.txn.resources.orm import CurrentTransaction, Ending, OrmBranch, co
 
 # isort: split
 from asgiref.sync import sync_to_async
-from django import db
+from django import conf, db
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 __all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release"]
@@ -50,10 +50,11 @@ _HARMLESS: Final = re.compile(
 _MUST_CONTINUE: Final = {
     "psycopg": (
         "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read committed'"
+        " OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
     ),
     "pymysql": "SELECT @@in_transaction AND @@tx_isolation <> 'READ-COMMITTED'",
 }
-"""For each supported driver, a query that tells whether an open transaction has writes or a snapshot that must not end yet."""
+"""For each supported driver, a query that tells whether an open transaction has writes, a snapshot or a cursor to preserve."""
 
 _TENANT: Final = (
     "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
@@ -64,6 +65,9 @@ _DECORATOR_ORDER: Final = (
     "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an exception "
     "ends the transaction before it becomes a response"
 )
+
+_QUERY_CACHES: Final = frozenset({"cachalot", "cacheops"})
+"""Apps that cache query results, and detect commits and rollbacks by patching `atomic()`."""
 
 _attached: Final[list[Django]] = []
 _last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
@@ -250,7 +254,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
         Raises:
             UsageError: The connection cannot be used. The message explains why, and what to do.
-            ConfigError: The database does not support two-phase commit.
+            ConfigError: The database does not support two-phase commit, or a query cache is installed.
             django.db.Error: The connection is broken.
         """
         transaction = self.find_transaction()
@@ -262,6 +266,13 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             raise UsageError(
                 "Django's ORM cannot take part in a transaction that would commit on the thread of an event loop: in a "
                 "coroutine, write `async with cluster.transaction():`"
+            )
+        if caches := _QUERY_CACHES.intersection(
+            app.partition(".")[0] for app in conf.settings.INSTALLED_APPS
+        ):
+            raise ConfigError(
+                f"Django's ORM cannot take part in a transaction while {min(caches)!r} is in INSTALLED_APPS: that app only "
+                "recognises atomic(), so it would cache rows that are stale or were rolled back. Remove it from this service"
             )
         if transaction.is_service:
             connection = Connection(db.connections.create_connection(self.alias))
@@ -292,16 +303,16 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if not self._end_empty_request(connection):
             raise UsageError(
                 f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, changed a "
-                "local setting or read from a snapshot, so this transaction cannot take its place. Move that work inside this "
-                "transaction, for example by decorating the view with @cluster.transactional, or decorate the view with "
-                f"@transaction.non_atomic_requests(using={self.alias!r})"
+                "local setting, opened an iterator() or read from a snapshot, so this transaction cannot take its place. Move "
+                "that work inside this transaction, for example by decorating the view with @cluster.transactional, or "
+                f"decorate the view with @transaction.non_atomic_requests(using={self.alias!r})"
             )
 
     def _end_empty_request(self, connection: Connection) -> bool:
         """
         Try to end the database transaction that `ATOMIC_REQUESTS` has opened, and return True on success.
 
-        Return False if the transaction has made changes, holds a snapshot or is marked for rollback.
+        Return False if the transaction has made changes, holds a snapshot or a cursor, or is marked for rollback.
         """
         if connection.has_changes or connection.needs_rollback:
             return False

@@ -407,6 +407,35 @@ def test_a_request_that_has_done_more_than_read_is_not_taken_over(
     assert rows() == ["next"]
 
 
+@only_postgresql
+def test_a_request_with_an_open_cursor_is_not_taken_over(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Ending its transaction would close the cursor of `QuerySet.iterator()` halfway through the loop."""
+
+    def view() -> None:
+        with connection.chunked_cursor() as cursor:
+            cursor.execute("SELECT name FROM django_row")
+            cluster.transactional(add)("a")
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(UsageError, match="iterator"):
+        serve(view)
+    assert rows() == []
+
+
+@only_postgresql
+@pytest.mark.parametrize("app", ["cacheops", "cachalot.apps.CachalotConfig"])
+def test_a_query_cache_that_cannot_see_the_transaction_is_refused(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch, app: str
+) -> None:
+    register()
+    monkeypatch.setattr(settings, "INSTALLED_APPS", [app])
+    with pytest.raises(coordlib.ConfigError, match="INSTALLED_APPS"):
+        cluster.transactional(add)("a")
+    assert rows() == []
+
+
 def test_a_snapshot_or_a_block_of_the_application_is_not_taken_over(
     cluster: coordlib.Cluster, register: Register, database: dict[str, Any]
 ) -> None:
