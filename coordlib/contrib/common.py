@@ -8,10 +8,10 @@ from pkgutil import resolve_name
 from typing import Final
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.scope import ScopeRole, innermost_scope
+from coordlib.api.core.scope import Scope, ScopeRole, innermost_scope
 from coordlib.errors import ConfigError
 
-__all__ = ["cluster_of", "fail_request", "short"]
+__all__ = ["cluster_of", "fail_request", "request_scope", "short"]
 
 NAME_SIZE_BYTES_MAX: Final = 200  # leaves room for a prefix
 
@@ -39,10 +39,15 @@ def _client() -> Cluster:
     return Cluster.connect()
 
 
+def request_scope() -> Scope | None:
+    """Return the scope of the transaction that the current HTTP request has joined, or None if there is none."""
+    scope = innermost_scope()
+    return scope if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open else None
+
+
 def fail_request(error: Exception) -> None:
     """Fail the current request's transaction because its handler raised `error`. Do nothing if there is no transaction."""
-    scope = innermost_scope()
-    if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open:
+    if (scope := request_scope()) is not None:
         scope.fail(error)
 
 

@@ -1,4 +1,9 @@
-"""Flask support for `WSGIMiddleware`, which makes an exception fail the transaction even if an error handler catches it."""
+"""
+Flask support for `WSGIMiddleware`.
+
+An exception fails the transaction even if an error handler catches it, and hooks that run after the request get an application
+context.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +12,20 @@ from typing import Any
 
 from flask import Flask, got_request_exception, request_started
 
-from coordlib.contrib.common import fail_request
+from coordlib.contrib.common import fail_request, request_scope
 
-__all__ = ["watch_error_handlers"]
+__all__ = ["watch_requests"]
 
 
-def watch_error_handlers() -> None:
-    """Make exceptions in any Flask application of this process fail the request's transaction. This is idempotent."""
+def watch_requests() -> None:
+    """Subscribe to the requests of all Flask applications in this process. Calling this again has no effect."""
     request_started.connect(_watch)
     got_request_exception.connect(_report)
 
 
 def _watch(app: Flask, **_: object) -> None:
+    if (scope := request_scope()) is not None:
+        scope.hook_context = app.app_context
     # Flask has no signal for an exception that has a handler, but it passes each of them to this method.
     if "coordlib" not in app.extensions:
         vars(app)["handle_user_exception"] = _reporting(app.handle_user_exception)

@@ -253,7 +253,7 @@ class WSGIMiddleware:
         if "flask" in sys.modules:
             from coordlib.contrib import flask
 
-            flask.watch_error_handlers()
+            flask.watch_requests()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if ENVIRON_KEY not in environ:

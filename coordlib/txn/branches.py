@@ -182,7 +182,8 @@ class Branch(Protocol):
     caller unchanged.
 
     A branch whose work involves ORM objects sets `is_orm` to True, so that `@transactional` does not retry its function
-    by default. If a branch has a `mark_as_callee()` method, it is called when another application will decide the outcome.
+    by default. If a branch has a `mark_as_callee` method, it is called with a `HookContext` when another application will
+    decide the outcome.
 
     A branch whose driver can send without waiting may provide `in_stages(method) -> Stages | None`. Without doing any
     I/O yet, this returns the "prepare" or "commit" step as `coordlib.ops.parallel.Stages`, which lets one thread drive

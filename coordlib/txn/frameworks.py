@@ -8,10 +8,14 @@ coordlib from importing any framework.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
-__all__ = ["Framework", "frameworks"]
+__all__ = ["Framework", "HookContext", "frameworks"]
+
+HookContext = Callable[[], AbstractContextManager[object]]
+"""A function that returns a context manager in which the application's hooks can run after their request has ended."""
 
 
 class Framework(Protocol):

@@ -19,7 +19,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar, Token
 from enum import Enum, auto
 from functools import partial
@@ -31,7 +31,7 @@ from coordlib.api.core.routing import root_of
 from coordlib.api.core.write_buffer import WriteBuffer
 from coordlib.errors import FlavourError, ForkedError, UsageError
 from coordlib.ops.request import Do, OpGen
-from coordlib.txn.frameworks import frameworks
+from coordlib.txn.frameworks import HookContext, frameworks
 from coordlib.txn.participants import next_before_vote
 from coordlib.txn.transaction import Work
 
@@ -79,6 +79,7 @@ class Scope:
         transaction: A function that returns the public transaction object, or None once the application has dropped it.
         revision: The revision of the replicated changes, once they are committed.
         enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
+        hook_context: Returns a context manager that surrounds each commit or abort hook, such as Flask's application context.
     """
 
     def __init__(
@@ -95,6 +96,7 @@ class Scope:
         self.transaction: Callable[[], object] = lambda: None
         self.revision = 0
         self.enlisting = threading.RLock()
+        self.hook_context: HookContext = nullcontext
         self._process = fork.process()
         self._thread = threading.current_thread()
         self._hooks: dict[Moment, list[tuple[Hook, Hook | None]]] = {
@@ -210,8 +212,10 @@ class Scope:
     def _call_blocking(self, hook: Hook) -> object:
         try:
             with ExitStack() as stack:
-                for framework in () if self.is_open else frameworks:
-                    stack.enter_context(framework.outside_request())
+                if not self.is_open:
+                    stack.enter_context(self.hook_context())
+                    for framework in frameworks:
+                        stack.enter_context(framework.outside_request())
                 return hook()
         finally:
             if threading.current_thread() is not self._thread:

@@ -172,7 +172,7 @@ def _add(scope: Scope, branch: Branch) -> Branch:
             check_can_prepare(branch.resource)
         scope.work.enlist(branch)
         if scope.role is not ScopeRole.INITIATOR and hasattr(branch, "mark_as_callee"):
-            branch.mark_as_callee()
+            branch.mark_as_callee(scope.hook_context)
         if getattr(branch, "is_orm", False):
             scope.work.has_orm = True
             scope.buffer.stop_restarting_for_turns()

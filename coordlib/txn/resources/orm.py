@@ -18,6 +18,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from coordlib.ops.parallel import Stages
 from coordlib.txn.branches import Branch, BranchFailed, Vote
+from coordlib.txn.frameworks import HookContext
 from coordlib.txn.gtid import text_of
 from coordlib.txn.resources.common import Phase, ResourceBase, cleaning_up
 from coordlib.txn.resources.watchdog import watching
@@ -90,6 +91,7 @@ class OrmBranch(Generic[R]):
         self.resource = resource
         self.gtid = gtid
         self.is_callee = False
+        self._hook_context: HookContext = nullcontext
         self._bqual = resource.check_bqual(bqual)
         self._remaining_s = remaining_s
         self._branch: _AdapterBranch | None = None  # None until the ORM has a connection
@@ -102,8 +104,9 @@ class OrmBranch(Generic[R]):
     def bqual(self) -> bytes:
         return self._bqual if self._branch is None else self._branch.bqual
 
-    def mark_as_callee(self) -> None:
+    def mark_as_callee(self, hook_context: HookContext) -> None:
         self.is_callee = True
+        self._hook_context = hook_context
 
     # -- implemented by each ORM
 

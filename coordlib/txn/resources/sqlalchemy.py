@@ -653,7 +653,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     def _announce(self, *, is_committed: bool) -> None:
         session, self._unannounced = self._unannounced, None
         if session is not None:
-            with cleaning_up(self.resource.name):
+            with cleaning_up(self.resource.name), self._hook_context():
                 internals.announce_outcome(session, is_committed)
 
 

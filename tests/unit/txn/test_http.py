@@ -30,6 +30,7 @@ from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
 from coordlib.txn.resources.sqlite import SQLite
+from tests.programs import until
 from tests.unit.txn.databases import INSERT, Postgres
 
 pytestmark = pytest.mark.usefixtures("patient")
@@ -496,6 +497,19 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
 
 
 # --- error handlers ---------------------------------------------------------------------------------------
+
+
+def test_the_hooks_of_a_flask_callee_have_an_application_context(shop: Shop) -> None:
+    app, seen = flask.Flask("shop"), []
+
+    @app.post("/")
+    def view() -> str:
+        shop.cluster.current_transaction().on_commit(lambda: seen.append(flask.current_app.name))
+        return "done"
+
+    with shop.transaction():
+        shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster))).post("/")
+    until(lambda: seen == ["shop"])
 
 
 @pytest.mark.parametrize("owner", ["app", "blueprint"])

@@ -95,6 +95,9 @@ async def start_flask(service: Service) -> None:
     @app.post("/<tenant>/<action>/<name>")
     def view(tenant: str, action: str, name: str) -> dict[str, str]:
         choose_tenant(db.session(), tenant)
+        # Flask-SQLAlchemy's own listeners need an application context. Without one, this fails before the note's hook runs.
+        if action != "look":
+            event.listen(db.session(), "after_commit", lambda _: flask.current_app.name)
         if service.mode == "own" or action == "look":
             answer = write(db.session(), service, action, name)
             db.session.commit()
