@@ -6,6 +6,7 @@ It can be imported on any system. A feature that the system lacks raises an erro
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import functools
 import os
@@ -63,6 +64,7 @@ __all__ = [
     "raise_limit",
     "read_byte_count",
     "read_traffic",
+    "seed_c_random",
     "short_socket_path",
     "stop_and_user_signals",
     "sync",
@@ -578,8 +580,6 @@ def boot_id() -> str:
 
 
 def _darwin_boot_id() -> str:
-    import ctypes
-
     value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
     call = getattr(ctypes.CDLL(None), "sysctlbyname", None)
     if call is None or call(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)):
@@ -664,8 +664,6 @@ def dying_with_this_process() -> Callable[[], None] | None:
     """
     if sys.platform != "linux":
         return None
-    import ctypes
-
     # Look the function up now, because the child of a threaded process must not take the dynamic loader's lock.
     prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
 
@@ -675,6 +673,12 @@ def dying_with_this_process() -> Callable[[], None] | None:
             os._exit(1)
 
     return die_with_parent
+
+
+def seed_c_random() -> None:
+    """Seed the C library's `rand()`, which otherwise returns the same numbers in every process. Do nothing on Windows."""
+    if sys.platform != "win32":
+        ctypes.CDLL(None).srand(ctypes.c_uint(int.from_bytes(os.urandom(4))))
 
 
 def process_tree(root: int | None, earlier: set[int]) -> set[int]:

@@ -457,3 +457,24 @@ def test_undelivered_bytes_are_counted() -> None:
             sender.sendall(b"x" * 50_000)
             raw.sample(1.0)
             assert raw.undelivered == 0
+
+
+def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
+    """If it claimed one of them as its own routing id, libzmq would abort the process."""
+    code = """
+from coordlib.testing.suites.transport import cluster_keys
+from coordlib.transport.base import ConnectionUp, FrameReceived, TransportSettings
+from coordlib_zmq import ZmqTransport
+
+transport = ZmqTransport(TransportSettings(keys=[cluster_keys()]))
+connection = transport.connect(transport.bind("tcp://127.0.0.1:0"))
+while not any(type(event) is ConnectionUp for event in transport.poll(1)):
+    pass
+transport.send(connection, b"hello")
+while not (routes := [event.route for event in transport.poll(1) if type(event) is FrameReceived]):
+    pass
+print(routes)
+transport.close()
+"""
+    first, second = (subprocess.check_output([sys.executable, "-c", code]) for _ in range(2))
+    assert first != second
