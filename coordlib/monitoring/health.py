@@ -195,7 +195,8 @@ class Survey:
                 yield f"cannot reach {other} at {entry['endpoint']}, although {other} runs: check the address and firewalls"
         if not status.get("members", {}).get(name, {}).get("is_fit", True):
             yield "lets others lead, because it keeps stalling or is closing. Look at its disk and its CPU"
-        if self.lag(name) > LAG_MAX:
+        is_late = status.get("applied_index", 0) < self.newest.get("earlier_applied_index", 0)
+        if is_late or self.lag(name) > LAG_MAX:
             yield f"{self.lag(name):,} entries behind. If this number does not fall, its disk or network is too slow"
         yield from status.get("events", {}).get("damage", ())
         free_bytes = status.get("disk", {}).get("free_bytes")

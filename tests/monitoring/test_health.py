@@ -14,6 +14,7 @@ WELL = {
     "leader": "a",
     "commit_index": 50_000,
     "applied_index": 50_000,
+    "earlier_applied_index": 49_990,
     "wall_ms": 0,
     "members": MEMBERS,
 }
@@ -23,6 +24,7 @@ WELL = {
     ("changes", "words"),
     [
         ({"applied_index": 1}, "a: 49,999 entries behind"),
+        ({"applied_index": 49_980}, "a: 20 entries behind"),
         ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets others lead"),
         ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
         ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk is free"),
