@@ -18,10 +18,18 @@ from coordlib.api.core.codec import encode_key, encode_name, encode_value
 from coordlib.api.core.routing import shard_for
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import undo_write, unique_name
-from coordlib.errors import DefiniteError, KeyExists, StaleGrant, UsageError
+from coordlib.errors import (
+    CoordError,
+    DefiniteError,
+    KeyExists,
+    LeadershipLost,
+    SessionExpired,
+    StaleGrant,
+    UsageError,
+)
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import OpGen, Request, Withdrawal
+from coordlib.ops.request import OpGen, Request, Withdrawal, start
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncLease", "Lease", "LeaseGrant"]
@@ -66,7 +74,7 @@ class _LeaseBase:
             raise
         except BaseException:
             # The lease may have been granted, but the caller will never have its key.
-            node.submit(Withdrawal(request, partial(undo_write, place, value)))
+            start(node, _undo_acquire_gen(request, place, value))
             raise
         return LeaseGrant(key, Token(revision))
 
@@ -104,6 +112,19 @@ class _LeaseBase:
         )
 
 
+def _undo_acquire_gen(request: Request, place: tuple[bytes, bytes], value: bytes) -> OpGen[None]:
+    """Release the lease if `request` has acquired it. A lease outlives its session, so this continues in later sessions."""
+    step: Request = Withdrawal(request, partial(undo_write, place, value))
+    while True:
+        try:
+            yield step
+            return
+        except (LeadershipLost, SessionExpired):
+            step = Request(RequestKind.COMMAND, Maps.compare_and_set.encode(*place, value, None))
+        except CoordError:
+            return  # the node has stopped, so the lease has to expire
+
+
 def _encode_lease_key(key: str) -> bytes:
     if not isinstance(key, str):
         raise UsageError(f"the key of a lease is the str in `acquire(...).key`; got {key!r:.80}")
@@ -136,8 +157,8 @@ class Lease(_LeaseBase):
         """
         Acquire the lease and return its key and token, or return None without waiting if it is held.
 
-        If the outcome is unknown or the call is interrupted, the lease is released again in the background. If even that
-        fails, it expires after `ttl`.
+        If the outcome is unknown or the call is interrupted, the lease is released again in the background. If that fails,
+        for example because this process exits before the cluster is back, it expires after `ttl`.
 
         Args:
             ttl: The number of seconds after which the lease expires, up to 30 years. It never expires earlier, but may

@@ -155,7 +155,8 @@ def test_a_paused_holder_cannot_release_the_lease_of_its_successor() -> None:
     assert grants[0].token < grants[1].token
 
 
-def test_a_lease_whose_reply_was_lost_is_released_again() -> None:
+@pytest.mark.parametrize("session_ttl", [100, 5], ids=["in its session", "after its session"])
+def test_a_lease_whose_reply_was_lost_is_released_again(session_ttl: int) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         sim.after(0, lambda: sim.cut("n1", "web", one_way=True))
         time.sleep(0.01)
@@ -165,7 +166,7 @@ def test_a_lease_whose_reply_was_lost_is_released_again() -> None:
         time.sleep(10)
         assert cluster.lease("a").remaining() is None
 
-    with Simulation(1, members=1, session_ttl=100) as sim:
+    with Simulation(1, members=1, session_ttl=session_ttl) as sim:
         application = sim.start("web", main)
         sim.run_until(lambda: application.is_done, seconds=100)
 
