@@ -119,11 +119,10 @@ class _CallbackThread:
     """The component that runs the callbacks of all locks. It has its own thread, because the node thread must not block."""
 
     def __init__(self, node: Node) -> None:
-        self.pool = WorkerPool("coordlib-callbacks", 1)
+        self.pool = WorkerPool("coordlib-callbacks", 1, idle_seconds=0.1)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Let the thread exit once the pending callbacks have run, without waiting for them."""
-        self.pool.close(0, drain=True)
+        """Leave the pool open, because closing the session can still trigger callbacks. Its thread exits when it is idle."""
 
 
 def _call(callback: GrantCallback, grant: Grant) -> None:

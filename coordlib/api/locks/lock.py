@@ -30,7 +30,6 @@ from weakref import WeakSet, ref
 
 from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, Node, Token
 from coordlib.api.core.guards import Fence
-from coordlib.api.core.routing import index_of
 from coordlib.api.locks import inspection
 from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState
 from coordlib.api.locks.inspection import Contender, LockInfo
@@ -65,8 +64,6 @@ from coordlib.ops.request import (
     Request,
     SessionState,
     SessionView,
-    Success,
-    Together,
     Withdrawal,
 )
 from coordlib.txn.frameworks import frameworks
@@ -82,7 +79,6 @@ __all__ = [
     "cancel_task",
     "context_holds",
     "enter_keeper",
-    "release_all_gen",
 ]
 
 log = logging.getLogger("coordlib")
@@ -281,7 +277,7 @@ class Acquisition(Grant):
 
     def _leave_queue_gen(self) -> OpGen[None]:
         try:
-            yield self._release_request(self._node.request_timeout_ms)
+            yield self.release_request(self._node.request_timeout_ms)
         except SessionExpired:
             pass  # the expiry has already removed the request from the queue
         except CoordError as error:
@@ -377,7 +373,7 @@ class Acquisition(Grant):
     # -- holding: calls from the node thread
 
     def session_changed(self, state: SessionState) -> None:
-        """Notify the holder if its session has been suspended or lost. This is called in the node thread."""
+        """Notify the holder if its session has been suspended, lost or closed. This is called in the node thread."""
         with self._mutex:
             if self._state is not _State.HELD:
                 return
@@ -385,6 +381,12 @@ class Acquisition(Grant):
             self._report(GrantState.SUSPENDED, "the cluster is not answering, so it may soon be lost")
         elif state is SessionState.LOST:
             self._report(GrantState.LOST, "lost, because its session has expired")
+        elif (
+            state is SessionState.CLOSED
+            and any(hold.is_block for hold in self.holds)
+            and threading.main_thread().is_alive()  # otherwise the block is about to stop with its process
+        ):
+            self._report(GrantState.LOST, "lost, because its cluster object was closed during the block")
 
     def broken(self) -> None:
         """Mark the grant as lost because the lock was broken, and release it. This is called in the node thread."""
@@ -465,7 +467,7 @@ class Acquisition(Grant):
         """Release the lock and wait for the confirmation. Return False if the cluster reports that it was no longer held."""
         self._state = _State.RELEASING
         try:
-            (was,) = commands.decode_reply((yield self._release_request(self._node.request_timeout_ms)))
+            (was,) = commands.decode_reply((yield self.release_request(self._node.request_timeout_ms)))
         except (DefiniteError, IndeterminateError):
             self.abandon()
             if self.session.state >= SessionState.LOST:
@@ -477,15 +479,15 @@ class Acquisition(Grant):
         except BaseException:
             self.abandon()
             raise
-        self._confirm_release()
+        self.confirm_release()
         return bool(was == AcquisitionState.HELD)
 
-    def _release_request(self, timeout_ms: int) -> Request:
+    def release_request(self, timeout_ms: int) -> Request:
         """Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it."""
         body, deadline_ms = self._release_command(self._request.sequence), self._node.clock() + timeout_ms
         return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
 
-    def _confirm_release(self) -> None:
+    def confirm_release(self) -> None:
         """Mark the acquisition as released, after the cluster has confirmed the release."""
         self._retire()
         self._state = _State.RELEASED
@@ -521,16 +523,6 @@ class Acquisition(Grant):
 
     def _release_command(self, sequence: int) -> bytes:
         return Locks.release.encode(self.spec.keys[0], sequence)
-
-
-def release_all_gen(acquisitions: list[Acquisition], timeout_ms: int) -> OpGen[None]:
-    """Release several locks in parallel. The caller must then `abandon` each one, in case its release failed."""
-    requests = [acquisition._release_request(timeout_ms) for acquisition in acquisitions]
-    for acquisition, request in zip(acquisitions, requests, strict=True):
-        request.to = index_of(acquisition.spec.node)
-    for acquisition, result in zip(acquisitions, (yield Together(requests)), strict=True):
-        if isinstance(result, Success):
-            acquisition._confirm_release()
 
 
 def cancel_task(grant: Grant) -> None:

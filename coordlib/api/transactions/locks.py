@@ -18,11 +18,11 @@ from typing import Final
 from coordlib.api.core.base import Node
 from coordlib.api.core.routing import index_of, root_of
 from coordlib.api.core.scope import current_scope
-from coordlib.api.locks.lock import Acquisition, Hold, context_holds, release_all_gen
+from coordlib.api.locks.lock import Acquisition, Hold, context_holds
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
-from coordlib.ops.request import OpGen, Pause, SessionState
+from coordlib.ops.request import OpGen, Pause, SessionState, Success, Together
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
@@ -310,7 +310,7 @@ class TransactionLocks:
             if acquisition.drop(self) == 0 and root_of(acquisition.spec.node) is self._node
         ]
         if unused:
-            yield from release_all_gen(unused, GRACE_MS)
+            yield from _release_all_gen(unused)
         self.abandon()
 
     def abandon(self) -> None:
@@ -328,6 +328,16 @@ class TransactionLocks:
         acquisition.drop(self)
         acquisition.abandon()
         self._kept.pop(acquisition, None)
+
+
+def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
+    """Release unused acquisitions in parallel, each on its own shard. The caller must `abandon` them afterwards."""
+    requests = [acquisition.release_request(GRACE_MS) for acquisition in acquisitions]
+    for acquisition, request in zip(acquisitions, requests, strict=True):
+        request.to = index_of(acquisition.spec.node)
+    for acquisition, result in zip(acquisitions, (yield Together(requests)), strict=True):
+        if isinstance(result, Success):
+            acquisition.confirm_release()
 
 
 def _overlap(one: LockSpec, other: LockSpec) -> bool:

@@ -255,6 +255,17 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
         cluster.map("m").put("k", 1, guard=SimpleNamespace(fence=lambda: grant.fence()._replace(token=0)))
 
 
+def test_a_running_block_is_told_when_its_cluster_object_is_closed() -> None:
+    is_lost = threading.Event()
+    with (
+        coordlib.local() as cluster,
+        pytest.raises(coordlib.ClusterClosed),
+        cluster.lock("a", on_lost=lambda grant: is_lost.set()),
+    ):
+        cluster.close()
+        assert is_lost.wait(10)
+
+
 def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
     """It may acquire the lock again: the end of the block releases that grant, too."""
     lock = cluster.lock("a")
