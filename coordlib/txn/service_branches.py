@@ -135,11 +135,6 @@ _ENDED: Final = ServiceReply(Status.ENDED, [[], []])
 Execute = Callable[[ServiceBranch, str, bytes], Do]
 
 
-def _report_gen(branch: ServiceBranch, is_committed: bool | None) -> OpGen[None]:
-    if branch.on_outcome is not None:
-        yield Do(partial(branch.on_outcome, is_committed))
-
-
 def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
     return ErrorReport.of(error)
 
@@ -175,6 +170,9 @@ class ServiceBranches:
         self._report_error = report_error
         self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
+        self.ending: set[Key] = (
+            set()
+        )  # the branches that are no longer live, but whose hooks may still be running
         self._ended: OrderedDict[Key, _Ended] = OrderedDict()
         self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
 
@@ -409,9 +407,21 @@ class ServiceBranches:
         if waiting and branch.state is BranchState.PREPARED:
             branch.participants = waiting
             return ServiceReply(Status.PENDING, payload)
-        reply = self._end(branch, commit, ServiceReply(Status.ENDED, payload))
-        yield from _report_gen(branch, commit)
+        reply = ServiceReply(Status.ENDED, payload)
+        yield from self._end_with_hooks_gen(branch, commit, reply)
         return reply
+
+    def _end_with_hooks_gen(
+        self, branch: ServiceBranch, is_committed: bool | None, reply: ServiceReply
+    ) -> OpGen[None]:
+        """End a branch, and then run the application's hooks. `is_committed` is None if the outcome is unknown."""
+        self.ending.add(branch.key)
+        try:
+            self._end(branch, bool(is_committed), reply)
+            if branch.on_outcome is not None:
+                yield Do(partial(branch.on_outcome, is_committed))
+        finally:
+            self.ending.discard(branch.key)
 
     def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
         """
@@ -430,8 +440,7 @@ class ServiceBranches:
         if not waiting:
             was_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
             is_known = was_committed or was_never_listed or not listeners.issuperset(finished)
-            self._end(branch, was_committed, _ENDED)
-            yield from _report_gen(branch, was_committed if is_known else None)
+            yield from self._end_with_hooks_gen(branch, was_committed if is_known else None, _ENDED)
 
     def _send_outcome_gen(
         self, branch: ServiceBranch, commit: bool

@@ -368,16 +368,25 @@ class Host:
         return found.encode_result(result)
 
     def drain(self, timeout_seconds: float) -> None:
-        """Redirect new calls to other hosts, and wait until the calls and transactions in progress finish or time out."""
+        """Redirect new calls to other hosts, and wait until the running calls, transactions and hooks finish or time out."""
         self._is_draining = True
         deadline = time.monotonic() + timeout_seconds
         while self._is_busy() and time.monotonic() < deadline:
             time.sleep(DRAIN_POLL_SECONDS)
+        if self.service_branches.ending:
+            log.warning(
+                "the cluster object is closing while the hooks of a transaction are still running, so they may not finish",
+                extra={"event": "transaction.hook-failed"},
+            )
 
     def _is_busy(self) -> bool:
         # Read the calls first, because a call creates its branch before it is answered.
         calls_ms = max(self._unanswered.copy().values(), default=0)
         branches_ms = self.service_branches.expires_ms()
+        if (
+            self.service_branches.ending
+        ):  # read last, because a branch is added there before it stops being live
+            return True
         now = self._node.clock()
         return now < calls_ms or (branches_ms > 0 and now < branches_ms + GRACE_MS)
 

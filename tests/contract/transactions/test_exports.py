@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ import coordlib
 from coordlib.errors import AuthenticationError, TransactionAborted, UsageError, VoteMissing
 from coordlib.txn.exports import Header, seal, unseal
 from coordlib.wire.cose import MACKey
+from tests.contract.locks.test_locks import run_simulated
 from tests.contract.transactions.test_transactions import Store
 from tests.programs import until
 
@@ -55,6 +57,21 @@ def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(
         orders["first"] = 1
     until(lambda: len(heard) == 2)
     assert (sorted(heard), store.held, orders["first"]) == ([["abort"], ["apple"]], {}, 1)
+
+
+def test_close_waits_for_a_hook_that_outlasts_the_callers_patience() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        def send_mail() -> None:
+            time.sleep(15)
+            sent.append("mail")
+
+        sent: list[str] = []
+        with cluster.transaction():
+            call(cluster, lambda tx: tx.on_commit(send_mail))
+        cluster.close()
+        assert sent == ["mail"]
+
+    run_simulated(main)
 
 
 def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(
