@@ -173,6 +173,10 @@ class ClusterNode:
             view.commits += is_committed
             view.aborts += not is_committed
 
+    def is_launched(self) -> bool:
+        driver = self.current_driver
+        return driver is not None and not driver.start_error
+
     def is_alive(self) -> bool:
         """
         Return False if the node is closed, or has failed in a way that requires a process restart.

@@ -177,6 +177,9 @@ class Node(Protocol):
             UsageError: No event loop uses this node.
         """
 
+    def is_launched(self) -> bool:
+        """Return False if the node has not been started or its start has failed, in which case using it would start it."""
+
     def enter_loop(self) -> None:
         """Record the running event loop, if there is one, as a user of this node."""
 

@@ -81,6 +81,7 @@ class Shard:
         self.background = root.background
         self.observer_settings = root.observer_settings
         self.shard = root.shard
+        self.is_launched = root.is_launched
         self.enter_loop = root.enter_loop
         self.component = root.component
         self.register_now = root.register_now

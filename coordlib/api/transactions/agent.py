@@ -339,7 +339,7 @@ class RecoveryAgent:
     def _search_and_reschedule(self, resource: Resource) -> None:
         is_settled = False
         try:
-            is_settled = self.search(resource)
+            is_settled = self._node.is_launched() and self.search(resource)
         finally:
             self._search_state(resource).due_ms = self.clock() + (
                 SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
@@ -347,7 +347,8 @@ class RecoveryAgent:
 
     def _sweep_and_reschedule(self) -> None:
         try:
-            self.sweep()
+            if self._node.is_launched():  # after a failed start, only the application may try again
+                self.sweep()
         except NoQuorum:
             pass  # the next sweep tries again, and the outage is logged elsewhere
         finally:

@@ -199,6 +199,16 @@ def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> No
         node.run(gtids.mint_gen())
 
 
+def test_recovery_does_not_restart_a_cluster_object_whose_start_has_failed() -> None:
+    """A start can fail after its session has opened, and recovery is already running by then."""
+    with coordlib.local() as cluster:
+        node, agent = cluster._node, RecoveryAgent(cluster._node)
+        node._runtime.abort_start(node.driver)
+        agent._sweep_and_reschedule()
+        agent._search_and_reschedule(Store("stock"))
+        assert node.current_driver is None
+
+
 class Away:
     """A participant that finishes only when the event is set."""
 
