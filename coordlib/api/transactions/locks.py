@@ -86,6 +86,8 @@ class TransactionLocks:
         self._unclaimed: set[Acquisition] = set()
         # The keys and the timeout of each lock that `reacquire_gen` could not get.
         self._timed_out: set[tuple[tuple[bytes, ...], float | None]] = set()
+        # The keys of those locks. Another run would not get them either, so further waits for them are not cut short.
+        self._busy: set[tuple[bytes, ...]] = set()
 
     def applies_to(self, node: Node) -> bool:
         if not self.is_open or root_of(node) is not self._node:
@@ -147,6 +149,7 @@ class TransactionLocks:
         except LockTimeout:
             # Let the function get this error where it expects it.
             self._timed_out.add((acquisition.spec.keys, acquisition.timeout))
+            self._busy.add(acquisition.spec.keys)
         else:
             self._unclaimed.add(acquisition)
             scope.buffer.lock_taken()
@@ -230,7 +233,7 @@ class TransactionLocks:
         """
         left_ms = self._work.expires_ms - self._node.clock()
         is_out_of_order = any(other.spec.keys[-1] >= spec.keys[0] for other in self._kept.copy())
-        if not self._history.may_run_again(self._work):
+        if spec.keys in self._busy or not self._history.may_run_again(self._work):
             # Leave the other transaction time to commit.
             limit_ms = left_ms // 2 if is_out_of_order else left_ms
         elif is_out_of_order or self._work.participants:

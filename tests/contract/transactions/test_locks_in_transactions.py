@@ -210,6 +210,22 @@ def test_a_lock_that_is_taken_again_calls_the_callback_of_the_new_block(cluster:
             assert lost.wait(60)
 
 
+def test_repeated_attempts_at_a_busy_lock_restart_a_function_only_once() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        runs = []
+
+        @cluster.transactional
+        def work() -> list[coordlib.Grant | None]:
+            runs.append("run")
+            with cluster.lock("z"):
+                return [cluster.lock("a").acquire(timeout=0.3) for _ in range(3)]
+
+        assert outside(cluster.lock("a").acquire)
+        assert (work(), len(runs)) == ([None] * 3, 2)
+
+    run_simulated(main)
+
+
 def test_a_second_run_takes_a_lock_with_the_options_of_its_first_block(cluster: coordlib.Cluster) -> None:
     conflicts = [TransactionConflict("run it again")]
 
