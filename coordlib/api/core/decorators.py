@@ -37,6 +37,8 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         raise UsageError(
             f"{function.__name__} is a class, whose methods would not be protected: decorate each method"
         )
+    if isinstance(function, staticmethod | classmethod):
+        raise UsageError(f"put this decorator below @{type(function).__name__}, directly above the `def`")
     if not callable(function):
         raise UsageError(f"this decorates a function; got {function!r}. Write it like {example}")
     called = function

@@ -206,6 +206,13 @@ def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
         decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
 
 
+@pytest.mark.parametrize("kind", [staticmethod, classmethod])
+def test_locked_above_a_static_or_class_method_is_refused(kind: Any) -> None:
+    """The result would be an instance method."""
+    with pytest.raises(coordlib.UsageError, match=f"below @{kind.__name__}"):
+        coordlib.local().locked("a")(kind(print))
+
+
 @pytest.mark.sends_nothing
 def test_invalid_timeouts_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
     """By the handle, and by each acquire."""
