@@ -2,20 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
 import uvicorn
 from starlette.types import ASGIApp
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coordlib.errors import ConfigError, StartError
 
 __all__ = ["serving"]
 
 STOP_SECONDS: Final = 1  # grace period for requests in progress
+CONNECTIONS_MAX: Final = 64
+BACKLOG: Final = 32  # asyncio accepts this many connections at a time, before any of them is counted
+
+
+class _LimitedProtocol(H11Protocol):
+    """
+    An HTTP connection that closes the oldest ones when there are more than `CONNECTIONS_MAX`.
+
+    uvicorn neither limits nor times out connections that send nothing, and they use the member's file descriptors.
+    """
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self.opened_at = time.monotonic()
+        super().connection_made(transport)
+        connections = [each for each in self.connections if isinstance(each, _LimitedProtocol)]
+        for excess in sorted(connections, key=lambda each: each.opened_at)[:-CONNECTIONS_MAX]:
+            excess.transport.abort()
 
 
 @contextmanager
@@ -40,7 +60,13 @@ def serving(application: ASGIApp, address: str) -> Iterator[str]:
             f"cannot listen at {address}: {error.strerror}. Give --http another address"
         ) from error
     config = uvicorn.Config(
-        application, ws="none", log_config=None, log_level="warning", timeout_graceful_shutdown=STOP_SECONDS
+        application,
+        http=_LimitedProtocol,
+        backlog=BACKLOG,
+        ws="none",
+        log_config=None,
+        log_level="warning",
+        timeout_graceful_shutdown=STOP_SECONDS,
     )
     server = uvicorn.Server(config)
     thread = threading.Thread(target=server.run, args=([listener],), name="coordlib-http", daemon=True)

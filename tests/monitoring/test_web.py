@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 import pytest
 
 import coordlib
 from coordlib.api.core.base import ask_gen
+from coordlib.cli.http import CONNECTIONS_MAX, serving
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.monitoring.overview import ROWS_MAX
 from coordlib.txn.gtid import join_gtid
@@ -224,3 +228,12 @@ def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
             assert {site.ask(path)[0] for path in ("", "page.css", "livez", "readyz", "overview")} == {200}
             assert set(re.findall(r"coordlib_\w+", GUIDE)) <= set(re.findall(r"\w+", site.ask("metrics")[1]))
         assert Site(url).ask("shop") == (200, "django")
+
+
+def test_idle_connections_neither_pile_up_nor_keep_a_probe_out() -> None:
+    with coordlib.local() as cluster, serving(cluster.asgi(), "127.0.0.1:0") as url, ExitStack() as stack:
+        address = ("127.0.0.1", urlsplit(url).port or 0)
+        idle = [stack.enter_context(socket.create_connection(address, 60)) for _ in range(CONNECTIONS_MAX)]
+        with urlopen(f"{url}livez") as response:
+            assert response.status == 200
+        assert idle[0].recv(1) == b""
