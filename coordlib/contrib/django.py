@@ -19,12 +19,12 @@ from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
-from coordlib.contrib.common import cluster_of, fail_request
+from coordlib.contrib.common import cluster_of, fail_request, request_scope
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, call_name, note_response
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.txn.resources.django import Django, aliases_of, explain_early_release
-from coordlib.txn.resources.django_internals import View, response_for_exception, wrap_views
+from coordlib.txn.resources.django_internals import Connection, View, response_for_exception, wrap_views
 
 __all__ = ["TransactionMiddleware", "id_default", "lock", "register_databases"]
 
@@ -141,6 +141,7 @@ class TransactionMiddleware:
         self._cluster = _cluster()
         register_databases()
         wrap_views(_report_exceptions)
+        wrap_views(_report_rollbacks, is_inside=True)
         got_request_exception.connect(_report_unhandled)
         self._cluster.is_ready()  # start now, so that a dead worker's branches are recovered without delay
 
@@ -202,6 +203,27 @@ def _reporting() -> Iterator[None]:
     except Exception as error:
         fail_request(error)
         raise
+
+
+def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
+    """
+    Wrap `view` so that the request's transaction fails if `ATOMIC_REQUESTS` is about to roll the view's work back.
+
+    In a request that has joined a transaction, that block is only a savepoint, so the branch could otherwise still vote yes.
+    """
+    scope = request_scope()
+    if scope is None or not atomic_aliases or iscoroutinefunction(view):
+        return view
+
+    @wraps(view)
+    def report(*arguments: Any, **options: Any) -> Any:
+        response = view(*arguments, **options)
+        for alias in atomic_aliases:
+            if (connection := Connection.of_thread(alias)).needs_rollback:
+                scope.fail(connection.rollback_cause or f"the view called set_rollback(True) in {alias!r}")
+        return response
+
+    return report
 
 
 def _report_unhandled(**_: object) -> None:

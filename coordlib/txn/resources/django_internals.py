@@ -31,6 +31,7 @@ __all__ = [
 
 T = TypeVar("T")
 View = Callable[..., Any]
+ViewDecorator = Callable[[View, list[str]], View]
 Guard = Callable[["Connection", object], None]
 
 
@@ -312,27 +313,33 @@ def replace_lookup(look_up: Callable[[str], Connection]) -> None:
     ConnectionHandler.all = get_all
 
 
-_view_decorators: Final[list[Callable[[View, list[str]], View]]] = []
+_outer_decorators: Final[list[ViewDecorator]] = []
+_inner_decorators: Final[list[ViewDecorator]] = []
 
 
-def wrap_views(decorate: Callable[[View, list[str]], View]) -> None:
+def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
     """
-    Apply `decorate` to the view of every request, outside the `ATOMIC_REQUESTS` blocks. Repeated calls have no effect.
+    Apply `decorate` to the view of every request. Repeated calls have no effect.
 
-    `decorate` receives the view and the list of aliases that have such a block.
+    Args:
+        decorate: Receives the view, and the aliases for which `ATOMIC_REQUESTS` puts it in an `atomic()` block.
+        is_inside: Whether the decorator runs inside those blocks, instead of around them.
     """
-    if not _view_decorators:
+    if not (_outer_decorators or _inner_decorators):
         make_view_atomic = BaseHandler.make_view_atomic
 
         def make_view(handler: BaseHandler, view: View) -> View:
             exempt = getattr(view, "_non_atomic_requests", ())
             databases = db.connections.settings.items()
             aliases = [alias for alias, each in databases if each["ATOMIC_REQUESTS"] and alias not in exempt]
+            for each in _inner_decorators:
+                view = each(view, aliases)
             view = make_view_atomic(handler, view)
-            for each in _view_decorators:
+            for each in _outer_decorators:
                 view = each(view, aliases)
             return view
 
         BaseHandler.make_view_atomic = make_view
-    if decorate not in _view_decorators:
-        _view_decorators.append(decorate)
+    decorators = _inner_decorators if is_inside else _outer_decorators
+    if decorate not in decorators:
+        decorators.append(decorate)

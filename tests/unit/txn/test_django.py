@@ -773,3 +773,26 @@ def test_the_middleware_lets_the_orm_take_part(
                 assert heard == []
     assert rows() == ["a", "b"]
     assert len(heard) == 2
+
+
+def test_a_callee_whose_writes_atomic_requests_rolls_back_votes_no(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Django also marks the request when the view catches a database error. The response can still be a success."""
+
+    def call(work: Callable[[], object]) -> None:
+        def get_response(request: object) -> HttpResponse:
+            serve(lambda: (work(), transaction.set_rollback(True)))
+            return HttpResponse(status=201)
+
+        with django_test.override_settings(COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}):
+            middleware = TransactionMiddleware(get_response)
+        with cluster.transaction(), cluster.export_transaction("GET /") as exported:
+            request = django_test.RequestFactory().get("/", headers={HEADER: exported.header})
+            exported.receive(Context().run(middleware, request)[VOTE_HEADER])
+
+    register(ATOMIC_REQUESTS=True)
+    call(rows)
+    with pytest.raises(TransactionAborted, match="set_rollback"):
+        call(lambda: add("a"))
+    assert rows() == []
