@@ -241,7 +241,9 @@ def _load(
         values |= _local_cluster(os.path.abspath(values.pop("local_dir")))
     if "secret_file" in values:
         if "secret" in values:
-            raise ConfigError("give secret or secret_file, not both")
+            raise ConfigError(
+                "give either secret (COORDLIB_SECRET) or secret_file (COORDLIB_SECRET_FILE), not both"
+            )
         values["secret"] = _read_secrets(values.pop("secret_file"))
     return values
 
@@ -280,7 +282,7 @@ def _require(values: Mapping[str, object], names: Iterable[str]) -> None:
     if missing := [name for name in names if name not in values]:
         raise ConfigError(
             f"missing settings: {', '.join(missing)}. Set {', '.join(map(variable_of, missing))}, or give them as "
-            f"arguments, in the file of settings, or as the options {', '.join(map(option_of, missing))}. "
+            f"arguments, in the settings file, or as the options {', '.join(map(option_of, missing))}. "
             "For development, COORDLIB_LOCAL_DIR=.coordlib is enough; for tests, pytest --coordlib-local"
         )
 

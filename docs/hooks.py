@@ -35,6 +35,14 @@ TITLES = {
 }
 """Each part of `coordlib.api` has one page. They come in this order."""
 PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.txn.resources")
+WEB_INTEGRATIONS = (
+    "web.ASGIMiddleware",
+    "web.WSGIMiddleware",
+    "httpx.Transport",
+    "httpx.AsyncTransport",
+    "requests.Adapter",
+    "django",
+)
 
 
 class Docstrings(griffe.Extension):
@@ -87,6 +95,11 @@ def _api_pages() -> Iterator[tuple[str, str]]:
         "reference/errors.md",
         "# Errors\n\n::: coordlib.errors\n    options: "
         "{show_root_heading: false, show_root_toc_entry: false, show_bases: true, inherited_members: false}",
+    )
+    yield page(
+        "Web integrations",
+        [f"coordlib.contrib.{name}" for name in WEB_INTEGRATIONS],
+        show_root_full_path=True,
     )
     for package in PACKAGES:
         yield page(package, [f"{package}.{name}" for name in import_module(package).__all__])

@@ -38,8 +38,8 @@ IN_DOUBT_MS_MAX: Final = 60_000
 
 _BAD_INPUT: Final = {
     "auth-failed": "messages that failed authentication",
-    "quarantined": "messages of peers in quarantine after failed authentications",
-    "untrusted_messages": "messages of members that are not trusted yet",
+    "quarantined": "messages from peers in quarantine after failed authentications",
+    "untrusted_messages": "messages from members that are not trusted yet",
 }
 
 

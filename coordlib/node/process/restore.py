@@ -101,7 +101,7 @@ def restore(
     if count != shards:
         raise UsageError(
             f"the backup is of a cluster with shards={count}, not with shards={shards}. Nothing was changed. Set "
-            f"COORDLIB_SHARDS={count}, or shards in the file of settings"
+            f"COORDLIB_SHARDS={count}, or shards in the settings file"
         )
     check_clock(cbor.decode(first)[3], now_ms, not_before_ms)
     names = os.listdir(directory) if os.path.isdir(directory) else []
