@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import os
 import signal
 import subprocess
@@ -53,7 +54,8 @@ def _run(arguments: argparse.Namespace) -> int:
             command.start(grant)
         except OSError as error:
             status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
-            return _fail(f"cannot run {arguments.argv[0]!r}: {error.strerror}", status)
+            advice = ". A script must begin with a #! line" if error.errno == errno.ENOEXEC else ""
+            return _fail(f"cannot run {arguments.argv[0]!r}: {error.strerror}{advice}", status)
         return command.wait(grant)
 
 
@@ -96,6 +98,8 @@ class _Command:
 
     def start(self, grant: Grant) -> None:
         self._has_started = True
+        # If our parent ignores SIGCHLD, so do we, and the system would then discard the command's exit status.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._process = subprocess.Popen(
             self._argv,
             env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},

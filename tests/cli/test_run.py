@@ -60,6 +60,11 @@ def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments
     assert not lock.locked()
 
 
+def test_the_exit_status_survives_a_parent_that_ignores_sigchld() -> None:
+    parent = ["bash", "-c", 'trap "" CHLD; exec "$@"', "bash"]
+    assert subprocess.call([*parent, *RUN, "a", "--", "sh", "-c", "exit 7"]) == 7
+
+
 def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
     with cluster.lock("a"):
         assert finish("--skip", "a", "--", "echo", "ran") == (0, "", "")

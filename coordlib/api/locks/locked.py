@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import re
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
@@ -151,6 +153,8 @@ def locked(
 
     def decorate(function: Callable[P, T]) -> Callable[P, T | None]:
         is_async = check_function(function, '@cluster.locked("name")', needs_async=needs_async)
+        if isinstance(name, str):
+            _refuse_template(name, function)
 
         @wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T | None:
@@ -175,3 +179,13 @@ def locked(
         return cast(Callable[P, T], async_wrapper) if is_async else wrapper
 
     return decorate
+
+
+def _refuse_template(name: str, function: Callable[..., object]) -> None:
+    """Reject a name such as "order-{number}". Other libraries fill in the argument, but here all calls would share one lock."""
+    for field in re.findall(r"\{(\w+)", name):
+        if inspect.isfunction(function) and field in inspect.signature(function).parameters:
+            raise UsageError(
+                f"the lock name {name!r} is not a template. To use the argument {field!r}, pass a function that has the same "
+                "parameters as the decorated one and returns the name"
+            )

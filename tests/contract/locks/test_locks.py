@@ -206,6 +206,13 @@ def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
         decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
 
 
+def test_a_lock_name_that_looks_like_a_template_is_refused() -> None:
+    cluster = coordlib.local()
+    with pytest.raises(coordlib.UsageError, match="not a template"):
+        cluster.locked("order-{order.id}")(lambda order: None)
+    cluster.locked("{shop}-orders")(lambda order: None)  # these braces select a shard
+
+
 @pytest.mark.parametrize("kind", [staticmethod, classmethod])
 def test_locked_above_a_static_or_class_method_is_refused(kind: Any) -> None:
     """The result would be an instance method."""
