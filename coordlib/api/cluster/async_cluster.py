@@ -121,7 +121,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def try_lock(self, name: str, **options: Unpack[LockOptions]) -> AsyncTryLock:
         """Return an async context manager that yields a grant, or None if the lock is busy. See `Cluster.try_lock`."""
-        options["timeout"] = options.get("timeout") or 0
+        options.setdefault("timeout", 0)
         return AsyncTryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:

@@ -232,7 +232,7 @@ class Cluster(ClusterBase):
         entering the block raises `NoQuorum`, `CommitTimeout` or another error of `Lock.acquire`. Leaving it raises `LockLost`
         if the lock was lost.
         """
-        options["timeout"] = options.get("timeout") or 0
+        options.setdefault("timeout", 0)
         return TryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> RLock:

@@ -75,6 +75,9 @@ def test_with_a_timeout_it_waits_before_it_skips() -> None:
         with cluster.try_lock("a", timeout=6) as grant:
             assert grant is None
         assert cluster.locked("a", if_held="skip", timeout=6)(lambda: "ran")() == "ran"
+        assert cluster.lock("a", ttl=10).acquire()
+        with cluster.try_lock("a", timeout=None) as grant:
+            assert grant
 
     run_simulated(main)
 
