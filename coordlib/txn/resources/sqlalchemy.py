@@ -436,8 +436,8 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         self._failure: Exception | None = None  # why the branch cannot commit
         # An error from the final flush, which `close()` could not raise.
         self._unreported: Exception | None = None
-        # A session that has been detached from the branch, but whose listeners have not received the outcome yet.
-        self._unannounced: Session | None = None
+        # A session's transaction that has been closed, but whose listeners have not received the outcome yet.
+        self._unannounced: SessionTransaction | None = None
         self._check_target(target)
         self._transaction = target.begin()
         if isinstance(target, Session):
@@ -634,12 +634,13 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
                 self._target.rollback()
             elif ending is Ending.COMMITTED and is_usable:
                 self._target.commit()
-            else:
+            elif isinstance(self._transaction, SessionTransaction):
                 # A rollback would expire the objects, and a commit would call the listeners too early.
+                internals.close_unannounced(self._transaction)
+                self._transaction.session.expunge_all()
+                self._unannounced = self._transaction
+            else:
                 self._transaction.close()
-                if self.session is not None:
-                    self.session.expunge_all()
-                    self._unannounced = self.session
         except BaseException:
             self._must_close = True  # a failed listener leaves the session in an inconsistent state
             raise
@@ -651,10 +652,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             self._announce(is_committed=True)
 
     def _announce(self, *, is_committed: bool) -> None:
-        session, self._unannounced = self._unannounced, None
-        if session is not None:
+        transaction, self._unannounced = self._unannounced, None
+        if transaction is not None:
             with cleaning_up(self.resource.name), self._hook_context():
-                internals.announce_outcome(session, is_committed)
+                internals.announce_outcome(transaction, is_committed)
 
 
 # The branch must begin before the application's own listeners run their statements.
@@ -672,5 +673,6 @@ def _before_commit(session: Session) -> None:
 
 @event.listens_for(Session, "after_transaction_end")
 def _after_transaction_end(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None and (branch := session.info.get(_BRANCH)) is not None:
+    # If the session is still in a transaction, this is the end of a savepoint, or the late announcement of an earlier branch.
+    if not session.in_transaction() and (branch := session.info.get(_BRANCH)) is not None:
         branch.handle_end()

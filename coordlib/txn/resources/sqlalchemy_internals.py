@@ -13,7 +13,7 @@ try:
     from sqlalchemy.engine import Connection, Engine
 except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver("coordlib.txn.resources.sqlalchemy", "SQLAlchemy 2", "sqlalchemy") from exc
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.util import await_only, greenlet_spawn
 
 __all__ = [
@@ -21,6 +21,7 @@ __all__ = [
     "asyncpg_fileno",
     "await_only",
     "begin_asyncpg",
+    "close_unannounced",
     "greenlet_spawn",
     "raise_wrapped",
     "seal",
@@ -33,9 +34,21 @@ def seal(transaction: SessionTransaction) -> None:
     transaction._prepare_impl()
 
 
-def announce_outcome(session: Session, is_committed: bool) -> None:
-    """Call the session's `after_commit` or `after_rollback` listeners, without committing or rolling back anything."""
+def close_unannounced(transaction: SessionTransaction) -> None:
+    """Close a session's transaction, but leave its `after_transaction_end` listeners to `announce_outcome`."""
+    dispatch: Any = transaction.session.dispatch
+    listeners, dispatch.after_transaction_end = dispatch.after_transaction_end, lambda *_: None
+    try:
+        transaction.close()
+    finally:
+        dispatch.after_transaction_end = listeners
+
+
+def announce_outcome(transaction: SessionTransaction, is_committed: bool) -> None:
+    """Call the listeners that follow a session's commit or rollback, without committing or rolling back anything."""
+    session = transaction.session
     (session.dispatch.after_commit if is_committed else session.dispatch.after_rollback)(session)
+    session.dispatch.after_transaction_end(session, transaction)
 
 
 def raise_wrapped(connection: Connection, error: BaseException) -> NoReturn:

@@ -60,7 +60,9 @@ def write(session: Session, service: Service, action: str, name: str) -> dict[st
         if action == "savepoint":
             with suppress(IntegrityError), session.begin_nested():
                 session.execute(text("INSERT INTO note VALUES ('undone'), ('undone')"))
-        event.listen(session, "after_commit", lambda _: service.hooks.append(note.name))
+        committed: list[str] = []  # the hook is recorded only if the two events come in their usual order
+        event.listen(session, "after_commit", lambda _: committed.append(note.name))
+        event.listen(session, "after_transaction_end", lambda *_: service.hooks.extend(committed))
     state = session.execute(text(STATE)).one()
     if action != "look":
         session.add(Audit(name=name))  # only the commit flushes it
