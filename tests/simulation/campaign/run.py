@@ -15,6 +15,7 @@ import traceback
 import zlib
 from collections import Counter
 from collections.abc import Generator
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -22,14 +23,15 @@ from unittest.mock import patch
 from uuid import UUID
 
 from coordlib.api.maps.map import _MapBase
-from coordlib.errors import InvariantViolation, QuotaExceeded, StorageCorrupt
-from coordlib.ops.request import Request
+from coordlib.errors import CoordError, InvariantViolation, Overloaded, QuotaExceeded, StorageCorrupt
+from coordlib.ops.request import Pause, Request
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import RequestKind
 from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign import workload
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
@@ -349,7 +351,7 @@ class _Run:
         yield from grant.release_gen()
 
     def _run_to_end(self, process: ClientProcess, generator: Generator[Any, bytes, Any]) -> None:
-        operation = process.start_operation(generator)
+        operation = process.start_operation(_backing_off_gen(process, generator))
         while not operation.is_done:  # it may need many requests, if maps come in small pages
 
             def has_reply(request: Request | None = operation.request) -> bool:
@@ -391,3 +393,28 @@ class _Run:
             checked_keys=self.verdict.keys,
             trace=f"{trace:08x}{digest.hex()[:24]}",
         )
+
+
+def _backing_off_gen(
+    process: ClientProcess, operation: Generator[Any, bytes, Any]
+) -> Generator[Any, bytes, None]:
+    """
+    Run `operation`, and repeat each query that is refused with `Overloaded` until its deadline.
+
+    Some plans give the leader room for only three reads, which each burst of keep-alives fills. Starting a long series of
+    reads again would only run into the next burst.
+    """
+    with suppress(StopIteration):
+        step = next(operation)
+        while True:
+            try:
+                reply = yield step
+            except CoordError as error:
+                is_query = type(step) is Request and step.kind == RequestKind.QUERY
+                if is_query and isinstance(error, Overloaded) and process.clock() < step.deadline_ms:
+                    yield Pause(CHECK_EVERY_MS / 1000)
+                    step = Request(step.kind, step.body, step.deadline_ms)
+                else:
+                    step = operation.throw(error)
+            else:
+                step = operation.send(reply)
