@@ -53,8 +53,6 @@ The number of snapshot bytes to write for each byte that is appended to the log 
 The snapshot has to outpace the log, which cannot be compacted until the snapshot is complete.
 """
 
-SAVED_CHUNKS_MAX: Final = 16  # per turn
-
 _NEVER: Final = 1 << 62
 
 
@@ -77,20 +75,22 @@ class SnapshotSaver:
         if self.source is not None:
             self._due_bytes += SAVING_PACE * sum([len(entry.data) for entry in entries])
 
+    @property
+    def is_behind(self) -> bool:
+        """True if a snapshot is being written, and has not kept pace with the log."""
+        return self.source is not None and self.size_bytes < self._due_bytes
+
     def step(self) -> None:
-        """Write the next chunk, or several if the log is growing quickly, and finish the snapshot after the last chunk."""
+        """Write the next chunk, or finish the snapshot if there is none."""
         assert self.source is not None
-        for _ in range(SAVED_CHUNKS_MAX):
-            data = self.source.next(self._chunk_size_bytes)
-            if data is None:
-                self.source.close()
-                self.source = None
-                self._out.disk.append(FinishSnapshot(OWN, self._meta))
-                return
+        data = self.source.next(self._chunk_size_bytes)
+        if data is None:
+            self.source.close()
+            self.source = None
+            self._out.disk.append(FinishSnapshot(OWN, self._meta))
+        else:
             self.size_bytes += len(data)
             self._out.disk.append(WriteSnapshot(OWN, data))
-            if self.size_bytes >= self._due_bytes:
-                return
 
     def abort(self) -> None:
         if self.source is not None:

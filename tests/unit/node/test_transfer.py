@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 import pytest
@@ -54,8 +55,12 @@ def sent(world: World) -> int:
     return sum(event.name == "snapshot.send" for p in world.up_members for event in p.events)
 
 
-def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(world: World) -> None:
+@pytest.mark.parametrize(("piece_ms", "pieces_max"), [(0, 2), (40, 1)], ids=["fast disk", "slow disk"])
+def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(
+    world: World, piece_ms: int, pieces_max: int
+) -> None:
     """So a large state does not delay a heartbeat. A turn has a second piece only to keep pace with the log."""
+    world.disk = replace(world.disk, piece_ms=piece_ms)
     leader = leader_of(world)
     disk = leader._disk
     assert disk is not None
@@ -77,7 +82,7 @@ def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(world: World) ->
     leader.take_turn = counted_turn  # type: ignore[method-assign]  # looked at, not changed
     write(leader, MANY)
     assert sum(pieces) > 10
-    assert (max(pieces), max(sizes)) == (2, 2000)
+    assert (max(pieces), max(sizes)) == (pieces_max, 2000)
 
 
 def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:
