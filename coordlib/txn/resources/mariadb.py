@@ -594,9 +594,8 @@ class _StatementWatch:
         self.has_used_tables = False
         self._connection = connection
         self._query = connection.query
-        self._next_result = connection.next_result
         self._failures = Failures()
-        pymysql_internals.intercept(connection, self._watched_query, self._watched_next_result)
+        pymysql_internals.intercept(connection, self._watched_query, self._watched_read)
 
     def end(self) -> None:
         pymysql_internals.stop_intercepting(self._connection)
@@ -621,9 +620,9 @@ class _StatementWatch:
         self._failures.statement(text)
         return result
 
-    def _watched_next_result(self, unbuffered: bool = False) -> int:
+    def _watched_read(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
-            return _exchange(self._connection, self._next_result, unbuffered)
+            return _exchange(self._connection, read, *arguments, **options)
         except pymysql.MySQLError as exc:
             self._failures.note(exc)
             raise
@@ -640,14 +639,14 @@ def _execute(connection: Connection, sql: str, parameters: Any = None) -> Cursor
     return cursor
 
 
-def _exchange(connection: Connection, send: Callable[..., int], *arguments: Any) -> int:
+def _exchange(connection: Connection, send: Callable[..., int], *arguments: Any, **options: Any) -> int:
     """
     Call `send` to exchange a message with the server, and close the connection if the call is interrupted.
 
     Otherwise the next statement could read the reply to the interrupted one.
     """
     try:
-        return send(*arguments)
+        return send(*arguments, **options)
     except pymysql.MySQLError:
         raise
     except BaseException:

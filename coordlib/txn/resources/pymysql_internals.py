@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import pymysql
 from pymysql.constants import CR
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     Connection = pymysql.connections.Connection[Any]  # it is generic only in its stubs
 else:
     Connection = pymysql.connections.Connection
+
+# A statement can still fail after `query` has returned: in a later result set, or while an unbuffered cursor fetches rows.
+_READ_METHODS: Final = ("next_result", "_read_packet")
 
 
 def connect(dial: Callable[..., Connection], /, **parameters: Any) -> Connection:
@@ -46,14 +50,23 @@ def disconnect(connection: Connection) -> None:
 
 
 def intercept(
-    connection: Connection, query: Callable[[str | bytes, bool], int], next_result: Callable[[bool], int]
+    connection: Connection, query: Callable[[str | bytes, bool], int], read: Callable[..., Any]
 ) -> None:
-    """Replace the two methods through which cursors run statements, and prevent the connection from reconnecting."""
-    vars(connection).update(query=query, next_result=next_result, connect=_refuse_to_reconnect)
+    """
+    Replace the methods through which cursors use the connection, and prevent it from reconnecting.
+
+    Args:
+        connection: The connection to modify.
+        query: Called instead of `connection.query`.
+        read: Called instead of each method that reads results, with the original method and its arguments.
+    """
+    vars(connection).update(query=query, connect=_refuse_to_reconnect)
+    for name in _READ_METHODS:
+        setattr(connection, name, partial(read, getattr(connection, name)))
 
 
 def stop_intercepting(connection: Connection) -> None:
-    for name in ("query", "next_result", "connect"):
+    for name in ("query", "connect", *_READ_METHODS):
         vars(connection).pop(name, None)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pymysql
 import pytest
-from pymysql.cursors import DictCursor
+from pymysql.cursors import DictCursor, SSCursor
 
 from coordlib.errors import ConfigError
 from coordlib.testing.databases import MariaDBServer
@@ -69,6 +69,17 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(maria: Maria) -> Non
     assert branch.prepare() is Vote.YES
     branch.commit()
     assert maria.rows() == ["b"]
+
+
+def test_an_error_while_an_unbuffered_cursor_fetches_rows_fails_the_branch(maria: Maria) -> None:
+    branch = maria.written()
+    cursor = branch.connection.cursor(SSCursor)
+    cursor.execute("SELECT EXP(seq) FROM seq_1_to_1000")  # overflows in row 710
+    with pytest.raises(pymysql.MySQLError, match="out of range"):
+        cursor.fetchall()
+    with pytest.raises(BranchFailed, match="out of range"):
+        branch.prepare()
+    assert maria.rows() == []
 
 
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "CREATE TABLE t (i INT)", "BEGIN"])
