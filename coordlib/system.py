@@ -681,21 +681,21 @@ def seed_c_random() -> None:
         ctypes.CDLL(None).srand(ctypes.c_uint(int.from_bytes(os.urandom(4))))
 
 
-def process_tree(root: int | None, earlier: set[int]) -> set[int]:
+def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) -> set[int]:
     """
     Return the process ids of `root` and, on Linux, of its descendants.
 
     Args:
         root: The id of the process, or None if it has exited.
-        earlier: A previous result. Its processes are still included after their parent has exited, unless they have
-            become daemons by leaving our session.
+        earlier: A previous result. Its processes are still included after their parent has exited.
+        include_daemons: Whether that also applies to processes that have left our session.
     """
     if sys.platform != "linux":
         return set() if root is None else {root}
     tree, pending = set(), [] if root is None else [root]
     for pid in earlier:
         with suppress(OSError):
-            if os.getsid(pid) == os.getsid(0):
+            if include_daemons or os.getsid(pid) == os.getsid(0):
                 pending.append(pid)
     while pending:
         pid = pending.pop()

@@ -111,8 +111,11 @@ def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> Non
         assert lock.info().waiters == 0
 
 
-def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigterm(cluster: Cluster) -> None:
-    script = "(trap '' TERM; echo ready; exec sleep 1000) & wait"
+@pytest.mark.parametrize("shell", ["sh", "setsid sh"])
+def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigterm(
+    cluster: Cluster, shell: str
+) -> None:
+    script = f"{shell} -c \"trap '' TERM; echo ready; exec sleep 1000\" & wait"
     with running("--kill-after", "0.1", "a", "--", "sh", "-c", script) as wrapper:
         assert line_of(wrapper)
         cluster.lock("a").break_()
