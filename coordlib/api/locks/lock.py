@@ -852,7 +852,11 @@ class LockBase:
             own = [
                 hold for hold in reversed(context_holds()) if hold.owner is caller and hold in self._blocks
             ]
-            blocks = sorted(own or blocks, key=lambda hold: not hold.acquisition.lost) + blocks
+            candidates = own or blocks
+            # An interrupt in this method would leave the lock held, so do not examine the grants unless they differ.
+            if len({hold.acquisition for hold in candidates}) > 1:
+                candidates.sort(key=lambda hold: not hold.acquisition.lost)
+            blocks = candidates + blocks
         for hold in blocks:
             if self._blocks.pop(hold, False):
                 return hold
