@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coordlib.txn.resources.common import missing_driver
@@ -54,7 +55,7 @@ class Connection:
     Attributes:
         wrapper: Django's own object, as returned by `connections[alias]`.
         owner: The branch that is using the connection, if any.
-        guard: Called with the SQL before each of the application's statements.
+        guard: Called before each of the application's statements, with its SQL or with None if that is not known.
         is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
         is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
         has_changes: Whether that block may have done anything other than read.
@@ -69,6 +70,7 @@ class Connection:
         wrapper.coordlib = self
         # The application removes its own wrappers from the end of the list.
         wrapper.execute_wrappers.insert(0, self._execute)
+        wrapper._prepare_cursor = partial(self._prepare_cursor, wrapper._prepare_cursor)
 
     @classmethod
     def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
@@ -82,6 +84,20 @@ class Connection:
         if self.guard is not None and not self.is_internal:
             self.guard(self, sql)
         return execute(sql, *arguments)
+
+    def _prepare_cursor(self, wrap: Callable[[object], T], driver_cursor: object) -> T:
+        """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
+        # The guarded methods call those of a second wrapper, which avoids a reference cycle.
+        cursor, unguarded = wrap(driver_cursor), wrap(driver_cursor)
+        for name in ("callproc", "copy", "stream"):
+            if hasattr(driver_cursor, name):
+                setattr(cursor, name, partial(self._call_guarded, getattr(unguarded, name)))
+        return cursor
+
+    def _call_guarded(self, method: Callable[..., T], /, *arguments: object, **options: object) -> T:
+        if self.guard is not None:
+            self.guard(self, None)
+        return method(*arguments, **options)
 
     @property
     def driver_connection(self) -> Any:

@@ -566,6 +566,27 @@ def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(
     assert rows() == []
 
 
+def test_copy_and_callproc_on_an_earlier_cursor_join_the_transaction(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Django's `execute_wrappers` do not see these two methods."""
+    register()
+    is_postgresql = connection.vendor == "postgresql"
+    if not is_postgresql:
+        run("CREATE OR REPLACE PROCEDURE add_row(name TEXT) INSERT INTO django_row VALUES (name)")
+    with connection.cursor() as cursor:
+        for name in "rolled back", "kept":
+            with contextlib.suppress(KeyError), cluster.transaction():
+                if is_postgresql:
+                    with cursor.copy("COPY django_row FROM STDIN") as copy:
+                        copy.write_row([name])
+                else:
+                    cursor.callproc("add_row", [name])
+                if name == "rolled back":
+                    raise KeyError
+    assert rows() == ["kept"]
+
+
 def test_a_persistent_connection_is_kept_and_discarded_if_it_was_lost(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
