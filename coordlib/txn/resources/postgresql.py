@@ -483,7 +483,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         connection, name = self._connection, self.resource.name
         if connection.is_autocommit:
             raise UsageError(
-                f"a connection to {name!r} is in autocommit mode: set autocommit = False before enlisting"
+                f"a connection to {name!r} is in autocommit mode: set autocommit = False before enlisting, "
+                'or use an engine without isolation_level="AUTOCOMMIT"'
             )
         continues = may_continue and connection.status == TransactionStatus.INTRANS
         if self.is_connected and connection.status != TransactionStatus.IDLE and not continues:
