@@ -175,11 +175,11 @@ class Branch(Protocol):
 
     A branch may also implement the following optional parts of the interface.
 
-    A branch that runs application code before it votes, as an ORM does, provides `needs_flush` with `flush()`, and
-    `needs_seal` with `seal()`. Both methods are called in the caller's context, inside the transaction: `flush`
-    whenever it is needed, and `seal` once no branch needs flushing. A service's branch is flushed after each call, and
-    is never sealed. If either method raises an exception, the transaction is aborted and the exception reaches the
-    caller unchanged.
+    A branch that runs application code before it votes, as an ORM does, may provide `notify()`, `flush()` and `seal()`,
+    each with a property such as `needs_flush`. They are called at the end of the block, in the caller's context and
+    inside the transaction, and each one only when no branch needs an earlier one. A service's branch is only flushed,
+    after each call. If one of these methods raises an exception, the transaction is aborted and the exception reaches
+    the caller unchanged.
 
     A branch whose work involves ORM objects sets `is_orm` to True, so that `@transactional` does not retry its function
     by default. If a branch has a `mark_as_callee` method, it is called with a `HookContext` when another application will

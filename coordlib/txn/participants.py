@@ -116,7 +116,7 @@ def next_before_vote(participants: Sequence[Participant], *steps: str) -> Do | N
     """
     Return the next step that must run before the participants can vote, or None if there is none.
 
-    `steps` lists the kinds of step to consider, in order of priority: "flush", "seal" or both (see `Branch`).
+    `steps` lists the kinds of step to consider, in order of priority: "notify", "flush" or "seal" (see `Branch`).
     """
     for step in steps:
         for participant in participants:

@@ -166,7 +166,7 @@ class Scope:
             if hooks:
                 yield from self._call_gen(*hooks.pop(0))
             elif self.work.participants and (
-                step := next_before_vote(self.work.participants, "flush", "seal")
+                step := next_before_vote(self.work.participants, "notify", "flush", "seal")
             ):
                 self.buffer.check_open()  # at the timeout, the database has closed the connection
                 yield step

@@ -368,11 +368,17 @@ class AsyncSQLAlchemyBranch(LoopBranch):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._blocking, name)
 
+    def notify(self) -> None:
+        self._wait("anotify")
+
     def flush(self) -> None:
         self._wait("aflush")
 
     def seal(self) -> None:
         self._wait("aseal")
+
+    async def anotify(self) -> None:
+        await greenlet_spawn(self._blocking.notify)
 
     async def aflush(self) -> None:
         await greenlet_spawn(self._blocking.flush)
@@ -400,6 +406,7 @@ class _Stage(Enum):
     """The stages that a branch goes through from the point of view of its SQLAlchemy session."""
 
     OPEN = auto()
+    NOTIFIED = auto()  # the `before_commit` listeners have been called
     SEALED = auto()  # the session has flushed for the last time
     ENDED = auto()  # the database has ended or prepared the transaction, and SQLAlchemy may follow
     ABANDONED = auto()  # recovery finishes the branch, and the application must roll back its session
@@ -559,6 +566,17 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         return self._failure is None and (self._branch is None or self._branch.phase is Phase.ACTIVE)
 
     @property
+    def needs_notify(self) -> bool:
+        return self._stage is _Stage.OPEN and self.needs_flush
+
+    def notify(self) -> None:
+        """Call the `before_commit` listeners. This precedes the flush, because they may inspect the pending changes."""
+        assert isinstance(self._transaction, SessionTransaction)
+        self._stage = _Stage.NOTIFIED
+        with self._recording_failure():
+            internals.announce_commit(self._transaction)
+
+    @property
     def needs_flush(self) -> bool:
         session = self.session
         if session is None or not self._can_commit:
@@ -574,10 +592,12 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     @property
     def needs_seal(self) -> bool:
-        return self._stage is _Stage.OPEN and self._can_commit
+        return self._stage in (_Stage.OPEN, _Stage.NOTIFIED) and self._can_commit
 
     def seal(self) -> None:
         assert isinstance(self._transaction, SessionTransaction)
+        if self._stage is _Stage.OPEN:
+            self.notify()
         self._stage = _Stage.SEALED
         with self._recording_failure():
             internals.seal(self._transaction)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, NoReturn
 
@@ -17,6 +17,7 @@ from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.util import await_only, greenlet_spawn
 
 __all__ = [
+    "announce_commit",
     "announce_outcome",
     "asyncpg_fileno",
     "await_only",
@@ -29,19 +30,32 @@ __all__ = [
 ]
 
 
+def announce_commit(transaction: SessionTransaction) -> None:
+    """Call the session's `before_commit` listeners, which is the first step of `commit()`."""
+    transaction.session.dispatch.before_commit(transaction.session)
+
+
 def seal(transaction: SessionTransaction) -> None:
-    """Do the first half of `commit()`: call the listeners of `before_commit`, flush, and refuse further statements."""
-    transaction._prepare_impl()
+    """Do the step of `commit()` that follows `announce_commit`: flush, and refuse further statements."""
+    with _muting(transaction, "before_commit"):
+        transaction._prepare_impl()
 
 
 def close_unannounced(transaction: SessionTransaction) -> None:
     """Close a session's transaction, but leave its `after_transaction_end` listeners to `announce_outcome`."""
-    dispatch: Any = transaction.session.dispatch
-    listeners, dispatch.after_transaction_end = dispatch.after_transaction_end, lambda *_: None
-    try:
+    with _muting(transaction, "after_transaction_end"):
         transaction.close()
+
+
+@contextmanager
+def _muting(transaction: SessionTransaction, event: str) -> Iterator[None]:
+    dispatch = transaction.session.dispatch
+    listeners = getattr(dispatch, event)
+    setattr(dispatch, event, lambda *_: None)
+    try:
+        yield
     finally:
-        dispatch.after_transaction_end = listeners
+        setattr(dispatch, event, listeners)
 
 
 def announce_outcome(transaction: SessionTransaction, is_committed: bool) -> None:

@@ -644,6 +644,17 @@ def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_contex
     assert (index.snapshot(), heard) == ({"row": "first", "hook": "first"}, ["first"])
 
 
+def test_a_before_commit_listener_runs_once_and_sees_the_pending_changes(
+    cluster: coordlib.Cluster, orm: SQLAlchemy
+) -> None:
+    seen = []
+    with cluster.transaction() as tx:
+        session = tx.enlist(orm)
+        event.listen(session, "before_commit", lambda _: seen.append([row.name for row in session.new]))
+        session.add(Row(name="a"))
+    assert seen == [["a"]]
+
+
 @pytest.mark.parametrize("when", ["before_flush", "before_commit"])
 def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
     cluster: coordlib.Cluster, orm: SQLAlchemy, postgres: Postgres, when: str
