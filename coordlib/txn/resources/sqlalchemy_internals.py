@@ -31,8 +31,11 @@ __all__ = [
 
 
 def announce_commit(transaction: SessionTransaction) -> None:
-    """Call the session's `before_commit` listeners, which is the first step of `commit()`."""
-    transaction.session.dispatch.before_commit(transaction.session)
+    """Do the first steps of `Session.commit()`: release any open savepoints, and call the `before_commit` listeners."""
+    session = transaction.session
+    while (savepoint := session.get_nested_transaction()) is not None:
+        savepoint.commit()
+    session.dispatch.before_commit(session)
 
 
 def seal(transaction: SessionTransaction) -> None:

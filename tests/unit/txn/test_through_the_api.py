@@ -655,6 +655,18 @@ def test_a_before_commit_listener_runs_once_and_sees_the_pending_changes(
     assert seen == [["a"]]
 
 
+def test_an_open_savepoint_is_released_before_the_outer_before_commit_event(
+    cluster: coordlib.Cluster, orm: SQLAlchemy, postgres: Postgres
+) -> None:
+    was_nested = []
+    with cluster.transaction() as tx:
+        session = tx.enlist(orm)
+        event.listen(session, "before_commit", lambda _: was_nested.append(session.in_nested_transaction()))
+        session.begin_nested()
+        session.add(Row(name="a"))
+    assert (was_nested, postgres.rows()) == ([True, False], ["a"])
+
+
 @pytest.mark.parametrize("when", ["before_flush", "before_commit"])
 def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
     cluster: coordlib.Cluster, orm: SQLAlchemy, postgres: Postgres, when: str
