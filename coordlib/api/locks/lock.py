@@ -849,9 +849,8 @@ class LockBase:
         blocks = list(self._blocks)
         if len(blocks) > 1:
             caller = self._caller()
-            own = [
-                hold for hold in reversed(context_holds()) if hold.owner is caller and hold in self._blocks
-            ]
+            recent = [reference() for reference in reversed(_context_holds.get())]
+            own = [hold for hold in recent if hold and hold in self._blocks and hold.owner is caller]
             candidates = own or blocks
             # An interrupt in this method would leave the lock held, so do not examine the grants unless they differ.
             if len({hold.acquisition for hold in candidates}) > 1:

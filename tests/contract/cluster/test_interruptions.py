@@ -266,7 +266,8 @@ def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_loc
 
 
 def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.Cluster) -> None:
-    lock = cluster.rlock("a", timeout=5)
+    lock, other = cluster.rlock("a", timeout=5), cluster.lock("b")
+    other.acquire()  # an unrelated lock must not widen the gap at the edge of the block
     for nth in count(1):
         with lock as grant:
             is_reached = _interrupt_block(lock, nth)
@@ -274,6 +275,7 @@ def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.
         with cluster.lock("a", timeout=5):
             if not is_reached:
                 break
+    other.release()
     assert nth > 10
 
 
