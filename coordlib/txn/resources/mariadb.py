@@ -683,11 +683,10 @@ def _prune(connection: Connection) -> None:
         return
     _execute(connection, f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', %s)", (horizon,))
     _execute(connection, f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < %s", (horizon,))
-    _execute(
-        connection,
-        f"DELETE FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < %s ORDER BY gtid LIMIT {_PRUNED_MAX}",
-        (horizon,),
-    )
+    # Without an exact limit, InnoDB would also lock the next row, which may belong to a prepared branch.
+    old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < %s ORDER BY gtid LIMIT %s"
+    count = _execute(connection, f"SELECT 1 {old_rows}", (horizon, _PRUNED_MAX)).rowcount
+    _execute(connection, f"DELETE {old_rows}", (horizon, count))
 
 
 def _code(error: BaseException | None) -> int:

@@ -297,6 +297,17 @@ def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery
     assert maria.open().finish(found, True) is Finish.ALREADY
 
 
+def test_pruning_does_not_wait_for_the_marker_of_a_prepared_branch(maria: Maria) -> None:
+    branch = maria.written()
+    sql(maria.look, "DELETE FROM coordlib_tx")
+    sql(maria.look, "INSERT INTO coordlib_tx VALUES (%s, ''), (%s, X'ffffffff')", bytes(16), branch.gtid)
+    assert branch.prepare() is Vote.YES
+    assert len(maria.resource.prepared()) == 1
+    assert not sql(maria.look, "SELECT 1 FROM coordlib_tx WHERE gtid = %s", bytes(16))
+    branch.commit()
+    sql(maria.look, "DELETE FROM coordlib_tx")
+
+
 def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clock) -> None:
     """
     Neither in a statement, nor in the vote, nor in the commit. An unprepared branch rolls back when the server goes
