@@ -30,6 +30,7 @@ class _LimitedProtocol(H11Protocol):
     uvicorn neither limits nor times out connections that send nothing, and they use the member's file descriptors.
     """
 
+    # This is uvicorn's signature, which is narrower than that of `asyncio.BaseProtocol`.
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self.opened_at = time.monotonic()
         super().connection_made(transport)

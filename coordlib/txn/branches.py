@@ -167,7 +167,7 @@ class Branch(Protocol):
     """
     The work that one transaction does in one resource, within this process.
 
-    All methods block, but no longer than the transaction's timeout. They may be called from any thread, but never concurrently.
+    Each method may block for up to the transaction's timeout. Calls can come from any thread, but are never concurrent.
 
     Attributes:
         bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append data that

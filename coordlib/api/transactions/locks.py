@@ -1,5 +1,5 @@
 """
-Management of the locks that are acquired inside a transaction, or are already held when it begins.
+How a transaction treats the locks that are acquired inside it or already held when it begins.
 
 A transaction retains every lock that is acquired or released inside it. Such a lock stays held after its own block, like
 `pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant. At the commit, the transaction also

@@ -299,7 +299,7 @@ class MemberDirectory:
         """
         Register a cluster object as a user of the member, until `detach` is called or this process exits.
 
-        Return a file lock to pass to `detach`, and whether no other cluster object is registered with this version.
+        Return a file lock to pass to `detach`, and a flag that is true if this is the only cluster object with this version.
         """
         with self._taking_turns():
             lock = self._open(ATTACHED_PREFIX + version.name)

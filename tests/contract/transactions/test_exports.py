@@ -62,7 +62,7 @@ def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(
 def test_close_waits_for_a_hook_that_outlasts_the_callers_patience() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         def send_mail() -> None:
-            time.sleep(15)
+            time.sleep(15)  # in simulated time
             sent.append("mail")
 
         sent: list[str] = []
