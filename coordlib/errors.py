@@ -450,9 +450,8 @@ class VoteMissing(IndeterminateError):
     def of(cls, why: str, gtid: bytes) -> VoteMissing:
         """Create the error for transaction `gtid`. Its message consists of the explanation `why`, followed by advice."""
         return cls(
-            f"{why}. The transaction is aborted, but a callee without the middleware has committed its "
-            "work independently. Check its data before you repeat the call, and configure it with the "
-            "middleware and this cluster's secret",
+            f"{why}. The transaction is aborted. If the callee handled the request outside the transaction, it has "
+            "committed its work independently, so check its data before you repeat the call",
             gtid=gtid,
         )
 

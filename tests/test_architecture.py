@@ -102,6 +102,7 @@ PURE = [
         PACKAGE / "txn" / f"{name}.py"
         for name in (
             "branches",
+            "calls",
             "commit",
             "exports",
             "gtid",

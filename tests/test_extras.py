@@ -27,6 +27,7 @@ USES = {
     "eventsourcing": "import coordlib.contrib.eventsourcing",
     "http": "import coordlib.cli.http; cluster.asgi()",
     "httpx": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
+    "httpx2": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
     "mariadb,sqlalchemy": SQLALCHEMY.format("mariadb+pymysql"),
     "mariadb": "resources.MariaDB",
     "opentelemetry": "cluster.trace()",

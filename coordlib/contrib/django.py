@@ -20,7 +20,7 @@ from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.contrib.common import cluster_of, fail_request, request_scope
-from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, call_name, note_response
+from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, join_request, note_response
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.txn.resources.django import Django, aliases_of, explain_early_release
@@ -154,16 +154,17 @@ class TransactionMiddleware:
         return self._serve(request, self._get_response)
 
     def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
-        name = call_name(request.method, request.path, request.META.get("QUERY_STRING", ""))
+        vars(request).pop("headers", None)  # a cached copy of META, which is about to change
         try:
-            transaction = self._cluster.join_transaction(request.META[ENVIRON_KEY], name)
+            transaction = join_request(self._cluster, request.META, request.path)
         except (AuthenticationError, TransactionAborted) as error:
             answer = MiddlewareResponse.refusal(error)
             return HttpResponse(answer.text, status=answer.status, headers=answer.headers)
         try:
             with transaction:
                 response = get_response(request)
-                note_response(transaction, response.status_code, response.get(VOTE_HEADER, "").split())
+                cookies = [("Set-Cookie", each.OutputString()) for each in response.cookies.values()]
+                note_response(transaction, response.status_code, [*response.items(), *cookies])
         except Exception as error:
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote

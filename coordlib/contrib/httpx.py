@@ -1,20 +1,52 @@
-"""Transports for httpx that propagate the current transaction to the listed origins. See docs/guide/web-services.md."""
+"""
+Transports for httpx and httpx2 that propagate the current transaction to the listed services.
+
+The two libraries have the same interface, but do not accept each other's objects, so each request is handled with the library
+that created it. See docs/guide/web-services.md.
+"""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
 
 from coordlib import fork
 from coordlib.api.transactions.exports import ExportedCall
-from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins
+from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
 
 with fork.importing_extra("httpx"):
-    import httpx
+    # This provides only the base classes. They are untyped, so that type checkers accept a transport in either client.
+    _installed: Any = import_module(next(filter(find_spec, ["httpx", "httpx2"]), "httpx"))
 
 __all__ = ["AsyncTransport", "Transport"]
 
 
-def _outgoing(request: httpx.Request, call: ExportedCall | None) -> httpx.Request:
+def _library_of(request: Any) -> ModuleType:
+    return sys.modules[type(request.url).__module__.partition(".")[0]]
+
+
+class _Senders:
+    """The transports that send the requests: either the application's own, or a default one for each library in use."""
+
+    def __init__(self, given: Any, default_class: str) -> None:
+        self._given = given
+        self._default_class = default_class
+        self._defaults: dict[ModuleType, Any] = {}
+
+    def for_request(self, request: Any) -> Any:
+        library = _library_of(request)
+        existing = self._given or self._defaults.get(library)
+        return existing or self._defaults.setdefault(library, getattr(library, self._default_class)())
+
+    def all(self) -> list[Any]:
+        return [self._given] if self._given else list(self._defaults.values())
+
+
+def _outgoing(request: Any, call: ExportedCall | None) -> Any:
     """
     Return `request` with the transaction header for `call`, or with no such header if `call` is None.
 
@@ -22,7 +54,7 @@ def _outgoing(request: httpx.Request, call: ExportedCall | None) -> httpx.Reques
     """
     if call is None and HEADER not in request.headers:
         return request
-    request = httpx.Request(
+    request = _library_of(request).Request(
         request.method,
         request.url,
         headers=request.headers,
@@ -41,9 +73,9 @@ def _outgoing(request: httpx.Request, call: ExportedCall | None) -> httpx.Reques
     return request
 
 
-class Transport(httpx.BaseTransport):
+class Transport(_installed.BaseTransport):  # type: ignore[misc]
     """
-    An httpx transport that propagates the current transaction to other services.
+    A transport for httpx or httpx2 that propagates the current transaction to other services.
 
     List the origins of the services that should take part::
 
@@ -56,64 +88,68 @@ class Transport(httpx.BaseTransport):
     origins, are sent without the transaction header. A request raises the same errors as `ExportedCall.receive`. If it
     gets no response, the transaction aborts.
 
+    Once a service has voted yes, a further request to it raises `UsageError` without being sent, and the transaction aborts.
+    `independent_calls` and `outside_transaction` in `coordlib.contrib.web` make exceptions to that rule.
+
     Args:
-        transport: The transport that actually sends the requests, by default `httpx.HTTPTransport()`. Configure TLS,
-            proxies and connection limits there.
+        origins: The services that take part. For services that share a gateway, add each one's path prefix.
+        transport: The transport that actually sends the requests, by default the `HTTPTransport` of the client's library.
+            Configure TLS, proxies and connection limits there.
 
     Raises:
-        ConfigError: An origin is not of the form "http://host:port".
+        ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix".
 
     .. versionadded:: 0.1
     """
 
-    def __init__(self, origins: str | Iterable[str], *, transport: httpx.BaseTransport | None = None) -> None:
+    def __init__(self, origins: str | Iterable[str], *, transport: Any = None) -> None:
         self._origins = Origins(origins)
-        self._transport = transport or httpx.HTTPTransport()
+        self._senders = _Senders(transport, "HTTPTransport")
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
+    def handle_request(self, request: Any) -> Any:
+        sender = self._senders.for_request(request)
         call = self._origins.export(request.method, str(request.url))
         if call is None:
-            return self._transport.handle_request(_outgoing(request, None))
+            return sender.handle_request(_outgoing(request, None))
         with call:
-            response = self._transport.handle_request(_outgoing(request, call))
+            response = sender.handle_request(_outgoing(request, call))
         try:
-            call.receive(response.headers.get(VOTE_HEADER))
-        except BaseException as error:
-            error.add_note(f"The response had status {response.status_code}.")
+            receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
+        except BaseException:
             response.close()
             raise
         return response
 
     def close(self) -> None:
-        self._transport.close()
+        for sender in self._senders.all():
+            sender.close()
 
 
-class AsyncTransport(httpx.AsyncBaseTransport):
+class AsyncTransport(_installed.AsyncBaseTransport):  # type: ignore[misc]
     """
-    The version of `Transport` for `httpx.AsyncClient`. Cancelling a request aborts the transaction.
+    The version of `Transport` for an `AsyncClient`. Cancelling a request aborts the transaction.
 
     .. versionadded:: 0.1
     """
 
-    def __init__(
-        self, origins: str | Iterable[str], *, transport: httpx.AsyncBaseTransport | None = None
-    ) -> None:
+    def __init__(self, origins: str | Iterable[str], *, transport: Any = None) -> None:
         self._origins = Origins(origins)
-        self._transport = transport or httpx.AsyncHTTPTransport()
+        self._senders = _Senders(transport, "AsyncHTTPTransport")
 
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+    async def handle_async_request(self, request: Any) -> Any:
+        sender = self._senders.for_request(request)
         call = await self._origins.aexport(request.method, str(request.url))
         if call is None:
-            return await self._transport.handle_async_request(_outgoing(request, None))
+            return await sender.handle_async_request(_outgoing(request, None))
         with call:
-            response = await self._transport.handle_async_request(_outgoing(request, call))
+            response = await sender.handle_async_request(_outgoing(request, call))
         try:
-            call.receive(response.headers.get(VOTE_HEADER))
-        except BaseException as error:
-            error.add_note(f"The response had status {response.status_code}.")
+            receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
+        except BaseException:
             await response.aclose()
             raise
         return response
 
     async def aclose(self) -> None:
-        await self._transport.aclose()
+        for sender in self._senders.all():
+            await sender.aclose()

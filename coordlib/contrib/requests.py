@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from coordlib import fork
-from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins
+from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
 
 with fork.importing_extra("requests"):
     import requests
@@ -56,9 +56,8 @@ class Adapter(HTTPAdapter):
             response = super().send(request, stream, _at_most(timeout, call.timeout), *args, **options)
         del request.headers[HEADER]  # the response refers to this request
         try:
-            call.receive(response.headers.get(VOTE_HEADER))
-        except BaseException as error:
-            error.add_note(f"The response had status {response.status_code}.")
+            receive_response(call, response.status_code, response.headers.get(VOTE_HEADER))
+        except BaseException:
             response.close()
             raise
         return response

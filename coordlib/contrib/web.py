@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import itertools
 import logging
+import posixpath
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
-from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
+from contextvars import ContextVar
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.scope import innermost_scope
+from coordlib.api.core.scope import Scope, innermost_scope
 from coordlib.api.transactions.exports import (
     AsyncCalleeTransaction,
     CalleeTransaction,
@@ -26,12 +28,22 @@ from coordlib.api.transactions.exports import (
     export_gen,
     join_gen,
 )
+from coordlib.contrib.common import request_scope
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.txn.calls import independent_calls
+from coordlib.txn.exports import CallName
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware"]
+__all__ = [
+    "HEADER",
+    "VOTE_HEADER",
+    "ASGIMiddleware",
+    "WSGIMiddleware",
+    "independent_calls",
+    "outside_transaction",
+]
 
 log = logging.getLogger("coordlib")
 
@@ -43,69 +55,163 @@ _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
 _PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
 
+_HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
+_SERVER_HEADERS_BYTES: Final = 256  # an allowance for the status line and the headers that the server adds
+
+_REJECTED: Final = "rejected"
+"""What a callee sends in place of a vote if it cannot verify the header. It only affects the caller's error message."""
+
+_JOINED: Final = "joined "
+"""
+The prefix that the middleware puts on the transaction header before the application sees it.
+
+Handlers often copy their request's headers to another service. If that service joined, its vote would never reach the caller,
+and its work would be rolled back even though the transaction commits. The prefix makes it refuse the request instead.
+"""
+
 Message = MutableMapping[str, Any]
 Send = Callable[[Message], Awaitable[None]]
 
+_bypassed: ContextVar[Scope | None] = ContextVar("coordlib_outside_transaction", default=None)
 
-def call_name(method: str, path: str, query: str) -> str:
+
+def call_name(method: str, path: str, query: str) -> CallName:
+    """Return the name of an HTTP request. `path` must be percent-decoded, as servers pass it to the application."""
+    return CallName(method, f"{method} {path or '/'}{'?' if query else ''}{query}")
+
+
+# --- the caller -------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def outside_transaction() -> Iterator[None]:
     """
-    Return a string such as "POST /orders?id=1" that identifies a request in its transaction header's signature.
+    Send the HTTP requests in this block as ordinary requests, which do not take part in the current transaction.
 
-    `path` must be percent-decoded, because that is how servers pass it to the application.
+    Use it to look something up in a service before you write to it::
+
+        with cluster.transaction():
+            with outside_transaction():
+                seat = client.get("/seats/cheapest").json()
+            client.post("/bookings", json=seat)
+
+    Whatever such a request writes is committed immediately, and is not undone if the transaction aborts. It cannot see the
+    transaction's writes, and has to wait if it changes the same rows, so send it before the call that writes.
+
+    Databases, maps and `cluster.service` are not affected, and neither is a new transaction that begins inside the block.
+    Use a plain `with` in asynchronous code too.
+
+    .. versionadded:: 0.2
     """
-    return f"{method} {path or '/'}{'?' if query else ''}{query}"
-
-
-def _origin_of(url: str) -> tuple[str, str | None, int | None]:
-    parts = urlsplit(url)
-    return parts.scheme, parts.hostname, parts.port or _PORTS.get(parts.scheme)
+    token = _bypassed.set(innermost_scope())
+    try:
+        yield
+    finally:
+        _bypassed.reset(token)
 
 
 class Origins:
     """
-    The set of origins to which an HTTP client propagates its transactions.
+    The services to which an HTTP client propagates its transactions. Each is an origin with an optional path prefix.
 
     Raises:
-        ConfigError: The list is empty, or an origin is not of the form "https://inventory:8000".
+        ConfigError: The list is empty, or an entry is not of the form "https://inventory:8000" or "https://gateway/inventory".
     """
 
     def __init__(self, origins: str | Iterable[str]) -> None:
         urls = [origins] if isinstance(origins, str) else list(origins)
-        if not urls or not all(map(_is_origin, urls)):
+        if not urls or not all(map(_is_service, urls)):
             raise ConfigError(
-                "list the origins that take part in transactions, each with a scheme and an ASCII host and without a path, "
-                f"as in ['http://inventory:8000']; got {urls!r}"
+                "list the services that take part in transactions, each with a scheme, an ASCII host and optionally a literal "
+                f"path prefix, as in ['http://inventory:8000', 'http://gateway/billing']; got {urls!r}"
             )
-        self._origins = set(map(_origin_of, urls))
+        self._services = sorted(map(_normalize, urls), key=len, reverse=True)  # the longest prefix wins
 
     def export(self, method: str, url: str) -> ExportedCall | None:
         """
         Register an outgoing HTTP request with the current transaction, and return the call that provides its header.
 
-        Return None if there is no current transaction, or if the origin of `url` is not in this set.
+        Return None if there is no current transaction, or if `url` belongs to none of the services.
         """
-        found = innermost_scope() if _origin_of(url) in self._origins else None
-        return None if found is None else found.node.run(export_gen(found, _name_of(method, url)))
+        scope, service = self._find(url)
+        return None if scope is None else scope.node.run(export_gen(scope, _name_of(method, url), service))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
         """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
-        found = innermost_scope() if _origin_of(url) in self._origins else None
-        return None if found is None else await found.node.arun(export_gen(found, _name_of(method, url)))
+        scope, service = self._find(url)
+        return (
+            None
+            if scope is None
+            else await scope.node.arun(export_gen(scope, _name_of(method, url), service))
+        )
+
+    def _find(self, url: str) -> tuple[Scope | None, str]:
+        """Return the transaction in which a request to `url` takes part, if any, and the service that receives it."""
+        service = next(filter(_normalize(url).startswith, self._services), "")
+        scope = innermost_scope() if service else None
+        return None if scope is _bypassed.get() else scope, service
 
 
-def _is_origin(url: str) -> bool:
+def _normalize(url: str) -> str:
+    """Return the origin of `url` and its path as a gateway would match it, with a trailing slash."""
+    parts = urlsplit(url)
+    path = posixpath.normpath("/" + unquote(parts.path).lstrip("/")).rstrip("/")
+    return f"{parts.scheme}://{parts.hostname}:{parts.port or _PORTS.get(parts.scheme)}{path}/"
+
+
+def _is_service(url: str) -> bool:
     try:
-        parts, (scheme, host, _) = urlsplit(url), _origin_of(url)
-    except (ValueError, AttributeError):
+        parts, has_wildcard = urlsplit(url), re.search(r"[*{\s]", _normalize(url))
+    except (ValueError, TypeError, AttributeError):
         return False
     return (
-        scheme in _PORTS and bool(_HOST.fullmatch(host or "")) and parts.path in ("", "/") and not parts.query
+        parts.scheme in _PORTS
+        and bool(_HOST.fullmatch(parts.hostname or ""))
+        and not (parts.query or has_wildcard)
     )
 
 
-def _name_of(method: str, url: str) -> str:
+def _name_of(method: str, url: str) -> CallName:
     parts = urlsplit(url)
     return call_name(method, unquote(parts.path), parts.query)
+
+
+def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
+    """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
+    if vote == _REJECTED:
+        problem = "rejected the transaction header. Caller and callee need the same cluster and secret"
+    elif vote:
+        problem = "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
+    elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        problem = "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
+    elif status >= HTTPStatus.MULTIPLE_CHOICES:
+        problem = "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
+    else:
+        problem = (
+            f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"
+        )
+    call.receive(vote, description=f"with status {status} and {problem}")
+
+
+# --- the callee -------------------------------------------------------------------------------------------
+
+
+def _original(header: str) -> str:
+    """Return a transaction header as the caller sent it. Raise `AuthenticationError` if it is a copy from another request."""
+    if header.startswith(_JOINED) and request_scope() is None:
+        raise AuthenticationError(
+            f"the {HEADER} header was copied from another request, so nothing was done. To call a service from a handler, "
+            "use a client with coordlib's transport or adapter"
+        )
+    return header.removeprefix(_JOINED)
+
+
+def join_request(cluster: Cluster, environ: dict[str, Any], path: str) -> CalleeTransaction:
+    """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
+    header, node = _original(environ[ENVIRON_KEY]), cluster._node
+    environ[ENVIRON_KEY] = _JOINED + header
+    name = call_name(environ["REQUEST_METHOD"], path, environ.get("QUERY_STRING", ""))
+    return node.run(join_gen(CalleeTransaction, node, header, name))
 
 
 class MiddlewareResponse(NamedTuple):
@@ -113,12 +219,12 @@ class MiddlewareResponse(NamedTuple):
 
     status: HTTPStatus
     text: str
-    vote: str | None
+    vote: str
 
     @classmethod
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         if isinstance(error, AuthenticationError):
-            return cls(HTTPStatus.FORBIDDEN, str(error), None)
+            return cls(HTTPStatus.FORBIDDEN, str(error), _REJECTED)
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
         return cls(status, f"the transaction was aborted ({error.reason})", error.vote)
 
@@ -128,11 +234,11 @@ class MiddlewareResponse(NamedTuple):
 
     @property
     def headers(self) -> dict[str, str]:
-        headers = {
+        return {
             "Content-Type": "text/plain; charset=utf-8",
             "Content-Length": str(len(self.text.encode())),
+            VOTE_HEADER: self.vote,
         }
-        return headers if self.vote is None else {**headers, VOTE_HEADER: self.vote}
 
     async def send(self, send: Send) -> None:
         headers = [(name.lower().encode(), value.encode()) for name, value in self.headers.items()]
@@ -145,15 +251,21 @@ class MiddlewareResponse(NamedTuple):
 
 
 def note_response(
-    transaction: CalleeTransaction | AsyncCalleeTransaction, status: int, votes: list[str]
+    transaction: CalleeTransaction | AsyncCalleeTransaction, status: int, headers: Iterable[tuple[str, str]]
 ) -> None:
     """
     Record the application's response in the transaction, which fails if the status is 400 or above.
 
-    `votes` are the vote headers that the response already has. They are folded into the new vote, which replaces them.
+    Any votes among `headers` are folded into the new vote, which replaces them.
     """
-    for vote in votes:
-        transaction.include_vote(vote)
+    room_bytes = _HEADERS_BYTES_MAX
+    for name, value in headers:
+        if name.lower() == VOTE_HEADER.lower():
+            transaction.include_vote(value)
+        else:
+            room_bytes -= len(f"{name}: {value}\r\n")
+    if room_bytes > 0:  # otherwise the application already relies on larger buffers
+        transaction.limit_vote(room_bytes - _SERVER_HEADERS_BYTES)
     if status >= HTTPStatus.BAD_REQUEST:
         transaction.fail(f"it answered with status {status}")
 
@@ -199,17 +311,20 @@ class ASGIMiddleware:
             return await self.app(scope, receive, send)
         name = call_name(scope["method"], scope["path"], scope["query_string"].decode("latin-1"))
         try:
-            transaction = await self._node.arun(join_gen(self._kind, self._node, ",".join(found), name))
+            header = _original(",".join(found))
+            transaction = await self._node.arun(join_gen(self._kind, self._node, header, name))
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
+        marked = (_JOINED + header).encode()
+        scope["headers"] = [(key, marked if key == _ASGI_HEADER else value) for key, value in headers]
         block, has_started = AsyncExitStack(), False
 
         async def send_with_vote(message: Message) -> None:
             nonlocal has_started
             if message["type"] == "http.response.start":
                 given = list(message.get("headers", ()))
-                votes = [value.decode("latin-1") for key, value in given if key.lower() == _ASGI_VOTE_HEADER]
-                note_response(transaction, message["status"], votes)
+                decoded = [(key.decode("latin-1"), value.decode("latin-1")) for key, value in given]
+                note_response(transaction, message["status"], decoded)
                 await block.aclose()
                 others = [pair for pair in given if pair[0].lower() != _ASGI_VOTE_HEADER]
                 message = {**message, "headers": [*others, (_ASGI_VOTE_HEADER, transaction.vote.encode())]}
@@ -259,18 +374,15 @@ class WSGIMiddleware:
         if ENVIRON_KEY not in environ:
             return self.app(environ, start_response)
         path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1", "replace")
-        name = call_name(
-            environ["REQUEST_METHOD"], path.decode(errors="replace"), environ.get("QUERY_STRING", "")
-        )
         try:
-            transaction = self._cluster.join_transaction(environ[ENVIRON_KEY], name)
+            transaction = join_request(self._cluster, environ, path.decode(errors="replace"))
         except (AuthenticationError, TransactionAborted) as error:
             return MiddlewareResponse.refusal(error).start(start_response)
         response = _HeldResponse()
         try:
             with transaction:
                 response.run(self.app, environ)
-                note_response(transaction, int(response.status[:3]), response.votes)
+                note_response(transaction, int(response.status[:3]), response.headers)
         except BaseException as error:
             response.close()
             if not isinstance(error, Exception) or not transaction.has_voted:
@@ -286,8 +398,7 @@ class _HeldResponse:
 
     def __init__(self) -> None:
         self.status = ""
-        self.votes: list[str] = []
-        self._headers: list[tuple[str, str]] = []
+        self.headers: list[tuple[str, str]] = []
         self._body: Iterable[bytes] = ()
         self._chunks: list[bytes] = []
         self._rest: Iterator[bytes] = iter(())
@@ -304,14 +415,13 @@ class _HeldResponse:
     ) -> Callable[[bytes], object]:
         if self._is_released and error is not None:
             raise error[1]  # too late to change the status, so PEP 3333 requires re-raising
-        self.status = status
-        self.votes += [value for key, value in headers if key.lower() == VOTE_HEADER.lower()]
-        self._headers = [pair for pair in headers if pair[0].lower() != VOTE_HEADER.lower()]
+        self.status, self.headers = status, headers
         return self._chunks.append
 
     def release(self, start_response: StartResponse, vote: str) -> Iterable[bytes]:
         self._is_released = True
-        start_response(self.status, [*self._headers, (VOTE_HEADER, vote)])
+        others = [pair for pair in self.headers if pair[0].lower() != VOTE_HEADER.lower()]
+        start_response(self.status, [*others, (VOTE_HEADER, vote)])
         return self
 
     def __iter__(self) -> Iterator[bytes]:

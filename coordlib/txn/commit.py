@@ -320,7 +320,7 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     Ask all participants to prepare, in parallel.
 
     Raises:
-        TransactionAborted: A participant could not prepare. All of them were rolled back.
+        TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled back.
     """
     tx.become(State.PREPARING)
     voters = list(tx.participants)
@@ -334,6 +334,9 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
         raise _aborted(tx, "vote-no", f"a branch could not prepare: {error}", error)
+    if why := tx.calls.explain_missed_write():
+        yield from abort_gen(tx, context, [voter for voter in voters if not voter.prepared])
+        raise _aborted(tx, "doomed", why)
 
 
 def _is_partial_commit(error: BaseException) -> bool:

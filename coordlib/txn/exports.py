@@ -12,8 +12,11 @@ A proxy may deliver a request twice, late, or without its response, so each *exe
 which is part of its branches' names. Such a branch commits only if the decision lists it (see `recovery.pending_gen`).
 
 On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of the
-sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, and a vote's MAC its
-header.
+sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, which for HTTP is
+only the method. A vote's MAC covers its header, whose nonce ties the vote to one call.
+
+Version 0.1 named an HTTP call by its method, path and query, and did not accept `CalleeVote.databases_read`. So that services
+can be upgraded one at a time, a header also has MACs in that form, and a callee that can verify only those omits the field.
 """
 
 from __future__ import annotations
@@ -31,14 +34,26 @@ from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import FinishResult, PrepareResult
-from coordlib.txn.service import RemoteParticipant, ServiceReply
+from coordlib.txn.service import DatabaseAccess, RemoteParticipant, ServiceReply
 from coordlib.wire.cose import MACKey
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["LISTENERS", "Callee", "CalleeVote", "Header", "Listener", "seal", "unseal"]
+__all__ = ["LISTENERS", "CallName", "Callee", "CalleeVote", "Header", "Listener", "seal", "unseal"]
 
 FORMAT: Final = 1
 MAC_SIZE: Final = 16
+
+
+class CallName(NamedTuple):
+    """The name of a call, to which its header is bound."""
+
+    signed: str  # the part that caller and callee must agree on, such as "POST"
+    full: str  # such as "POST /orders?id=1", for error messages and for version 0.1
+
+    @property
+    def context(self) -> str:
+        """The text that a header's MAC covers. Its prefix tells the callee that the caller is newer than version 0.1."""
+        return f"2\0{self.signed}"
 
 
 class Header(NamedTuple):
@@ -56,23 +71,25 @@ class CalleeVote(NamedTuple):
     The vote that a called application returns with its response.
 
     `status` and `payload` are the same as in a service's reply to PREPARE. `session` and `execution` identify the process and
-    the branch to which the caller must send the outcome.
+    the branch to which the caller must send the outcome. `databases_read` names the databases that were used without a write.
     """
 
     status: int
     payload: Any
     session: int = 0
     execution: int = 0
+    databases_read: Sequence[str] = ()
 
 
-def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> str:
+def seal(keys: Sequence[MACKey], message: Header | CalleeVote, *contexts: str) -> str:
     """
-    Encode a header or a vote as text, and sign it with each of `keys`.
+    Encode a header or a vote as text, and sign it with each of `keys` for each of `contexts`.
 
-    `context` is covered by the signature. For a header it is the name of the call, and for a vote it is the request's header.
+    A context is covered by the signature. For a header it is the name of the call, and for a vote it is the request's header.
     """
-    body = encode(tuple(message))
-    macs = b"".join(_mac(key, type(message), context, body) for key in keys)
+    omits_last = isinstance(message, CalleeVote) and not message.databases_read
+    body = encode(message[:-1] if omits_last else tuple(message))
+    macs = b"".join(_mac(key, type(message), context, body) for context in contexts for key in keys)
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (body, macs))
 
 
@@ -96,7 +113,7 @@ def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[
             return list(decode_untrusted(body))
     raise AuthenticationError(
         "the transaction's header is not authentic, so nothing was done. Caller and callee need the same cluster and "
-        "secret, and a proxy must not change the method, the path or the query"
+        "secret, and a proxy must not change the method"
     )
 
 
@@ -135,6 +152,11 @@ class Callee(RemoteParticipant):
         self.target, self._call = vote.session, self._call._replace(branch_number=vote.execution)
         self._was_asked_to_prepare = True
         self.vote = super().read_vote(Success(ServiceReply(vote.status, vote.payload).encode()))
+        written = {resource for resource, _, _ in self.prepared} - {LISTENERS.name}
+        self.accesses = [
+            DatabaseAccess(name, name in written, is_over_http=True)
+            for name in written.union(vote.databases_read)
+        ]
         return self.vote
 
     def prepare(self, deadline_ms: int) -> Do:

@@ -19,6 +19,9 @@ COMMIT_1P  commit in one phase: this is the only participant               ENDED
 initiator counts from 0, whereas a participant that calls a service picks a random number of at least `EXECUTION_MIN`.
 A repeated message has the same `seq`, so the service sends the same reply instead of running it again.
 In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
+
+If the `operation` of a PREPARE is `REPORT_ACCESSES`, the reply may have a fourth item, a list of `DatabaseAccess`.
+Version 0.1 neither asks for that item nor sends it.
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "EXECUTION_MIN",
+    "REPORT_ACCESSES",
+    "DatabaseAccess",
     "ErrorReport",
     "RemoteParticipant",
     "ServiceCall",
@@ -51,6 +56,7 @@ __all__ = [
 
 FORMAT: Final = 1
 EXECUTION_MIN: Final = 1 << 8
+REPORT_ACCESSES: Final = "accesses"
 _TEXT_MAX: Final = 255
 _INT_MAX: Final = 1 << 62
 _ERROR_SIZE_MAX: Final = 4000
@@ -109,12 +115,22 @@ class ServiceCall(NamedTuple):
         return encode((FORMAT, *self))
 
 
+class DatabaseAccess(NamedTuple):
+    """A record that a call has used a database, either directly or through further calls. See `coordlib.txn.calls`."""
+
+    database: str  # the name of the resource
+    is_write: bool
+    is_over_http: bool  # the chain of calls includes an exported one
+
+
 class ServiceReply(NamedTuple):
     status: int
     payload: Any = None
+    accesses: Sequence[DatabaseAccess] = ()  # only with VOTED and READ_ONLY
 
     def encode(self) -> bytes:
-        return encode((FORMAT, *self))
+        items = (FORMAT, self.status, self.payload)
+        return encode((*items, [list(access) for access in self.accesses]) if self.accesses else items)
 
 
 class ErrorReport(NamedTuple):
@@ -138,12 +154,12 @@ class ErrorReport(NamedTuple):
         return ServiceReply(Status.RAISED, list(self))
 
 
-def _decode(body: bytes, size: int, kind: str) -> list[Any]:
+def _decode(body: bytes, sizes: tuple[int, ...], kind: str) -> list[Any]:
     try:
         items = decode_untrusted(body)
     except CBORError as error:
         raise RemoteProtocolError(f"malformed {kind}: {error}") from error
-    if type(items) is not list or len(items) != size or items[0] != FORMAT:
+    if type(items) is not list or len(items) not in sizes or items[0] != FORMAT:
         raise RemoteProtocolError(
             f"a {kind} has another format: use the same version of coordlib on all nodes"
         )
@@ -157,7 +173,7 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    call = ServiceCall(*_decode(body, 10, "call to a service"))
+    call = ServiceCall(*_decode(body, (10,), "call to a service"))
     if (
         [type(item) for item in call] != [int, str, bytes, int, int, int, str, bytes, bool]
         or call.verb not in tuple(Verb)
@@ -177,10 +193,11 @@ def decode_service_reply(body: bytes) -> ServiceReply:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    reply = ServiceReply(*_decode(body, 3, "reply of a service"))
-    if reply.status not in tuple(Status):
+    status, payload, *more = _decode(body, (3, 4), "reply of a service")
+    if status not in tuple(Status):
         raise RemoteProtocolError("malformed reply of a service")
-    return reply
+    accesses = _rows(more[0], str, bool, bool) if more else ()
+    return ServiceReply(status, payload, tuple(DatabaseAccess(*row) for row in accesses))
 
 
 def decode_error_report(reply: ServiceReply) -> ErrorReport:
@@ -233,6 +250,7 @@ class RemoteParticipant:
         self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
+        self.accesses: Sequence[DatabaseAccess] = ()  # known once it has voted
         self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
         self._seq = 0
@@ -272,7 +290,7 @@ class RemoteParticipant:
     def prepare(self, deadline_ms: int) -> Request | Do:
         self._was_asked_to_prepare = True
         self._seq += 1
-        return self._step(Verb.PREPARE, deadline_ms)
+        return self._step(Verb.PREPARE, deadline_ms, REPORT_ACCESSES)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.PREPARE)
@@ -289,6 +307,7 @@ class RemoteParticipant:
     def _read_vote(self, outcome: StepResult, verb: Verb) -> PrepareResult:
         try:
             reply = self._reply(outcome)
+            self.accesses = reply.accesses
             if reply.status == Status.VOTED:
                 rows = _rows(reply.payload, str, str, bytes)
                 self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)

@@ -32,7 +32,7 @@ from typing import Any, Final
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, StepResult, Together
-from coordlib.txn.branches import Branch, Finish, Resource
+from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
@@ -40,6 +40,8 @@ from coordlib.txn.participants import LocalParticipant, Participant, check_can_p
 from coordlib.txn.recovery import Recovery, heuristic_gen, is_listening_gen, outcome_gen, pending_gen
 from coordlib.txn.service import (
     EXECUTION_MIN,
+    REPORT_ACCESSES,
+    DatabaseAccess,
     ErrorReport,
     ServiceCall,
     ServiceReply,
@@ -122,6 +124,14 @@ class ServiceBranch(Work):
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
         check_can_prepare(branch.resource)
         self.participants.append(LocalParticipant(branch, self.node))
+
+    def own_accesses(self) -> set[DatabaseAccess]:
+        """Return the databases that this process has used. Which of them it wrote to is known only after they have voted."""
+        return {
+            DatabaseAccess(each.branch.resource.name, bool(each.prepared), is_over_http=not self.service)
+            for each in self.participants
+            if isinstance(each, LocalParticipant) and each.branch.resource is not LISTENERS
+        }
 
 
 @dataclass(slots=True)
@@ -213,6 +223,8 @@ class ServiceBranches:
                 reply = yield from self._one_phase_gen(branch)
             else:
                 reply = yield from self._finish_gen(branch, call.verb == Verb.COMMIT)
+            if reply.accesses and call.operation != REPORT_ACCESSES:
+                reply = reply._replace(accesses=())
             if call.verb in (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P):
                 with self._lock:
                     branch.seq = call.seq
@@ -232,19 +244,25 @@ class ServiceBranches:
         with self._lock:
             self.live[branch.key] = branch
 
-    def vote_gen(self, branch: ServiceBranch, failure: str) -> OpGen[ServiceReply]:
+    def vote_gen(
+        self, branch: ServiceBranch, failure: str, explain_oversize: Callable[[ServiceReply], str]
+    ) -> OpGen[ServiceReply]:
         """
         Prepare a callee's branch and return its vote.
 
-        `failure` is the reason why the request failed, or "". After a failure, a branch that wrote nothing still votes
-        READ_ONLY, and any other branch is rolled back and does not vote YES.
+        Args:
+            failure: The reason why the request failed, or "". After a failure, a branch that wrote nothing still votes
+                READ_ONLY, and any other branch is rolled back and does not vote YES.
+            explain_oversize: Returns an error message if a vote is too large to send, in which case the vote is NO.
         """
         try:
             is_late = self._recovery.clock() >= branch.expires_ms
             if is_late or branch.has_conflict:
                 branch.doomed = branch.doomed or failure or "its timeout expired"
             reply = yield from self._prepare_gen(branch)
-            if failure and reply.status == Status.VOTED:
+            if reply.status == Status.READ_ONLY and (oversize := explain_oversize(reply)):
+                return ServiceReply(Status.NO, oversize)
+            if reply.status == Status.VOTED and (failure := failure or explain_oversize(reply)):
                 # Preparing is the only reliable way to find out whether a database has written anything.
                 yield from self._send_outcome_gen(branch, False)
                 reply = self._end(branch, False, ServiceReply(Status.NO))
@@ -357,6 +375,10 @@ class ServiceBranches:
         votes = [voter.read_vote(outcome) for voter, outcome in zip(voters, outcomes, strict=True)]
         failed = next((vote.error for vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]
+        own = branch.own_accesses()
+        accesses = tuple(sorted(own | branch.calls.accesses()))
+        if failed is None and (why := branch.calls.explain_missed_write(own)):
+            failed = BranchFailed(why)
         locks = [] if branch.locks is None else branch.locks.held()
         if failed is None and prepared and locks:
             branch.has_pins = True
@@ -368,11 +390,11 @@ class ServiceBranches:
             return self._end(branch, False, self._vote_no(failed))
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
-            return self._end(branch, True, ServiceReply(Status.READ_ONLY))
+            return self._end(branch, True, ServiceReply(Status.READ_ONLY, None, accesses))
         with self._lock:
             branch.state = BranchState.PREPARED
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
-        return ServiceReply(Status.VOTED, [list(key) for key in prepared])
+        return ServiceReply(Status.VOTED, [list(key) for key in prepared], accesses)
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:

@@ -12,7 +12,7 @@
       └──all rolled back──▶ ENDED
     ACTIVE ──commit, one branch and nothing else──▶ ONE_PHASE ──▶ COMMITTED, ABORTED or UNKNOWN
 
-The invariants T1 to T12 of transactions are in docs/internals/transaction-protocol.md.
+The invariants of transactions are in docs/internals/transaction-protocol.md.
 
 The steps of the protocol are implemented in `commit`, `service_branches` and `recovery`.
 """
@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.errors import TransactionAborted, UsageError, invariant
 from coordlib.txn.branches import Branch, Resource
+from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
@@ -105,6 +106,7 @@ class Work(ABC):
         expires_ms: The same deadline on this process's monotonic clock.
         participants: The database branches, and the services and callees that have been called.
         services: The participants that are services, by name.
+        calls: The calls that have been made, for detecting one that has missed the writes of another.
         calls_in_progress: A marker for each service that is being called, because calls to one service must not overlap.
         doomed: The reason why the transaction cannot commit, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
@@ -123,6 +125,7 @@ class Work(ABC):
         self.expires_ms = expires_ms
         self.participants: list[Participant] = []
         self.services: dict[str, RemoteParticipant] = {}
+        self.calls = CallHistory()
         self.calls_in_progress: dict[str, object] = {}
         self.doomed = self.missing_vote = ""
         self.is_exported = self.has_pins = self.has_orm = False

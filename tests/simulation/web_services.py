@@ -11,6 +11,7 @@ The checks:
 * The caller is told the true outcome. If `tx.unfinished` is empty, the rows are committed when its block ends.
 * Only the hook for the true outcome runs, and only once. It does run unless its process or its session has ended.
 * A lock of a transaction that commits does not pass on before the decision, or while one of its holder's rows is prepared.
+* Two handlers' rows commit in one transaction only if their calls were declared independent.
 * In the end, a process that has never served a request finishes everything that dead processes have left behind.
 """
 
@@ -28,6 +29,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 import coordlib
+from coordlib.contrib.web import independent_calls
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError, TransactionAborted
 from coordlib.testing import Simulation
 from coordlib.txn.branches import BranchHeuristic, Finish, PreparedBranch, Vote
@@ -54,6 +56,7 @@ class Order:
     """One transaction."""
 
     key: str  # in the map "orders", which shows whether it has committed
+    has_independent_calls: bool
     has_left_block: bool = False  # before that, it is certainly undecided
     was_confirmed: bool | None = None  # what the caller was told; None if it was told nothing definite
 
@@ -169,7 +172,7 @@ class Shop:
         time.sleep(10 * SETTLE_SECONDS)
 
     def _place_order(self, cluster: coordlib.Cluster, database: Database) -> None:
-        order = Order(str(len(self.parts)))
+        order = Order(str(len(self.parts)), has_independent_calls=len(self.parts) % 3 > 0)
         part = self._new_part(order, None, cluster)
         try:
             with cluster.transaction(timeout=random.choice((2, 5, 20))) as tx:
@@ -226,6 +229,8 @@ class Shop:
                 part.lock = name
             if random.random() < 0.5:
                 cluster.current_transaction().enlist(database).write(part)
+            if part.order.has_independent_calls:
+                stack.enter_context(independent_calls())
             for _ in range(calls):
                 self._call(cluster, part)
 
@@ -300,6 +305,9 @@ class Shop:
             assert part.row != "prepared", f"a row is still prepared: {part}"
             assert not part.row or (part.row == "committed") == is_committed, f"not atomic: {part}"
             assert not (is_committed and part.has_lost_lock), f"a lock passed on too early: {part}"
+            if is_committed and not order.has_independent_calls:
+                writers = [each for each in self._parts_of(order) if each.row and each.parent is not None]
+                assert len(writers) <= 1, f"calls have missed each other's rows: {writers}"
             assert part.hooks_called in ([], [is_committed]), f"the wrong hooks ran: {part}"
             if part.has_hooks and part.cluster in self.running.values():
                 has_session = part.session and part.session == _session_of(part.cluster)

@@ -44,6 +44,7 @@ from coordlib.api.transactions.transaction import AsyncTransaction, current_tran
 from coordlib.ids.layout import Layout
 from coordlib.ops.aio import asyncio
 from coordlib.txn.branches import Resource
+from coordlib.txn.exports import CallName
 
 __all__ = ["AsyncCluster", "connect_async"]
 
@@ -407,11 +408,13 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     async def export_transaction(self, name: str) -> ExportedCall:
         """Export the current transaction, so that another application can join it. See `Cluster.export_transaction`."""
-        return await self._node.arun(export_gen(current_scope(self._node), name))
+        return await self._node.arun(export_gen(current_scope(self._node), CallName(name, name)))
 
     async def join_transaction(self, header: str, name: str) -> AsyncCalleeTransaction:
         """Join the transaction whose `header` arrived with a request. See `Cluster.join_transaction`."""
-        return await self._node.arun(join_gen(AsyncCalleeTransaction, self._node, header, name))
+        return await self._node.arun(
+            join_gen(AsyncCalleeTransaction, self._node, header, CallName(name, name))
+        )
 
     async def outcome(self, gtid: bytes) -> str:
         """Return the outcome of the transaction `gtid`. See `Cluster.outcome`."""

@@ -55,6 +55,7 @@ from coordlib.api.transactions.services import Service, service_for
 from coordlib.api.transactions.transaction import Transaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
 from coordlib.txn.branches import Resource
+from coordlib.txn.exports import CallName
 
 __all__ = ["Cluster", "connect", "local"]
 
@@ -750,7 +751,7 @@ class Cluster(ClusterBase):
             UsageError: There is no current transaction, or it has a resource that does not support two-phase commit.
             PermissionDenied: This process has a read-only key.
         """
-        return self._node.run(export_gen(current_scope(self._node), name))
+        return self._node.run(export_gen(current_scope(self._node), CallName(name, name)))
 
     def join_transaction(self, header: str, name: str) -> CalleeTransaction:
         """
@@ -764,7 +765,7 @@ class Cluster(ClusterBase):
             TransactionAborted: The header has expired, or the cluster cannot be reached. Refuse the request, and send
                 the `vote` attribute of the error.
         """
-        return self._node.run(join_gen(CalleeTransaction, self._node, header, name))
+        return self._node.run(join_gen(CalleeTransaction, self._node, header, CallName(name, name)))
 
     def outcome(self, gtid: bytes) -> str:
         """Return the outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""

@@ -9,10 +9,9 @@ with the response. `coordlib.txn.service_branches` prepares both, and commits or
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from coordlib.api.core.base import Node
 from coordlib.api.core.routing import sender
@@ -83,13 +82,22 @@ class ServiceCallee(_Callee):
         """Do nothing: the branch is rolled back when the initiator aborts, or at its timeout."""
 
 
+class _Ballot(Protocol):
+    """The means by which a callee's vote reaches its caller."""
+
+    def explain_oversize(self, vote: ServiceReply) -> str:
+        """Return an error message if the response has no room for `vote`, or "" otherwise."""
+
+    def cast(self, vote: ServiceReply) -> None: ...
+
+
 class HttpCallee(_Callee):
     """
     The `Finisher` for a request that carries an exported transaction. It prepares the branch and votes.
 
     Args:
         session: The session to which the outcome will be sent.
-        send_vote: Called with the vote at the end of the block.
+        ballot: Receives the vote at the end of the block.
         loop: The event loop in which the hooks of an `AsyncCluster` run.
     """
 
@@ -99,14 +107,14 @@ class HttpCallee(_Callee):
         branches: ServiceBranches,
         branch: ServiceBranch,
         session: int,
-        send_vote: Callable[[ServiceReply], None],
+        ballot: _Ballot,
         loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         super().__init__(node, branch, ScopeRole.HTTP_CALLEE, is_async=loop is not None)
         self.scope.fail = self.fail
         self._branches = branches
         self._session = session
-        self._send_vote = send_vote
+        self._ballot = ballot
         self._loop = loop
         self._driver = sender(node)
         self._coordinator = node.component(Coordinator)
@@ -151,8 +159,8 @@ class HttpCallee(_Callee):
             context = copy_context()
             context.run(current_block.set, None)
             self._branch.on_outcome = partial(self._call_hooks, context)
-        vote = yield from self._branches.vote_gen(self._branch, self._failure)
-        self._send_vote(vote)
+        vote = yield from self._branches.vote_gen(self._branch, self._failure, self._ballot.explain_oversize)
+        self._ballot.cast(vote)
         if vote.status != Status.VOTED:
             yield from self.scope.outcome_hooks_gen(is_committed=False)
 

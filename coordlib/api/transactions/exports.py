@@ -35,8 +35,9 @@ from coordlib.errors import (
 )
 from coordlib.ops.aio import asyncio
 from coordlib.ops.request import OpGen
+from coordlib.txn.calls import REMEDIES
 from coordlib.txn.commit import GRACE_MS
-from coordlib.txn.exports import Callee, CalleeVote, Header, seal, unseal
+from coordlib.txn.exports import Callee, CalleeVote, CallName, Header, seal, unseal
 from coordlib.txn.gtid import cluster_tag, node_tag
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb
@@ -48,12 +49,15 @@ __all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "expor
 
 C = TypeVar("C", bound="_CalleeBase")
 
-REASON_SIZE_MAX: Final = 300
-"""The maximum length of the reason in a vote, in characters. By default, nginx accepts 4 KiB of response headers."""
+VOTE_BYTES_MAX: Final = 3072
+"""The maximum size of a vote. By default, nginx accepts 4 KiB of response headers, which the vote shares with others."""
+
+VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
+REASON_BYTES_MAX: Final = 1000
 
 _OWN_ROWS: Final = (
     ". It may have waited for a row that this transaction has written elsewhere, because each call is a separate database "
-    "transaction. Write each row in only one call"
+    f"transaction. Write each row in only one call. {REMEDIES}"
 )
 
 
@@ -97,11 +101,15 @@ class ExportedCall:
     .. versionadded:: 0.1
     """
 
-    def __init__(self, scope: Scope, name: str, header: str) -> None:
+    def __init__(self, scope: Scope, name: str, header: str, service: str = "") -> None:
         self.header = header
         self.timeout: float = (scope.work.expires_ms - scope.node.clock() + GRACE_MS / 2) / 1000
         self._scope = scope
         self._callee = Callee(name, scope.work.gtid)
+        scope.work.calls.note_sent(self._callee, service)
+        if why := scope.work.calls.explain_missed_write():
+            scope.work.doom(why)
+            raise UsageError(f"this request was not sent, and the transaction will abort: {why}")
         scope.work.is_exported = True
         scope.work.participants.append(self._callee)
 
@@ -118,28 +126,33 @@ class ExportedCall:
         vote = self._callee.vote
         return "" if vote is None or vote.error is None else str(vote.error)
 
-    def receive(self, vote: str | None) -> None:
+    def receive(self, vote: str | None, *, description: str = "without a valid vote") -> None:
         """
         Record the callee's vote from the response. Pass None if the response had no vote.
 
         If the callee voted no, this method returns normally and the commit raises instead.
 
+        Args:
+            description: What arrived, in case `vote` is not valid. It follows "answered" in the message of `VoteMissing`.
+
         Raises:
             VoteMissing: There is no authentic vote for this call. The transaction aborts, but the callee may have
                 committed.
             TransactionConflict: The callee had a conflict. `transactional` runs the transaction again.
-            TransactionAborted: The transaction has timed out.
+            TransactionAborted: The transaction has timed out, or this call and another one have used the same database and
+                one may have missed the other's writes. See `coordlib.contrib.web.independent_calls`.
             UsageError: The transaction has ended, or this call already has its vote.
         """
         work, callee = self._scope.work, self._callee
         if callee.vote is not None:
             raise UsageError("this call has its vote already: export the transaction once for each request")
         found = _read_vote(self._scope.node, vote or "", self.header)
-        found = found or CalleeVote(Status.UNSURE, f"{callee.label} answered without a valid vote")
+        found = found or CalleeVote(Status.UNSURE, f"{callee.label} answered {description}")
         if found.status == Status.UNSURE:
             work.missing_vote = found.payload
             raise VoteMissing.of(found.payload, work.gtid)
         self._scope.check_active()
+        work.calls.note_answered(callee)
         result = callee.take(found)
         if found.status == Status.LATE or self._is_late:
             raise self._timed_out()
@@ -147,6 +160,8 @@ class ExportedCall:
             raise result.error
         if found.status == Status.READ_ONLY:
             work.participants.remove(callee)
+        if why := work.calls.explain_missed_write():
+            raise work.abort_later("doomed", why)
 
     @property
     def _is_late(self) -> bool:
@@ -159,8 +174,12 @@ class ExportedCall:
         return work.abort_later("deadline", f"it timed out before {self._callee.label} had finished{hint}")
 
 
-def export_gen(scope: Scope | None, name: str) -> OpGen[ExportedCall]:
-    """Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`."""
+def export_gen(scope: Scope | None, name: CallName, service: str = "") -> OpGen[ExportedCall]:
+    """
+    Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`.
+
+    `service` identifies the receiver, if it is known. Raise `UsageError` if that service has already voted yes.
+    """
     if scope is None:
         raise UsageError("there is no transaction to export: call this inside a transaction")
     node, work = scope.node, scope.work
@@ -173,7 +192,9 @@ def export_gen(scope: Scope | None, name: str) -> OpGen[ExportedCall]:
     header = Header(
         cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution()
     )
-    return ExportedCall(scope, name, seal(node.component(_Keys).all, header, name))
+    return ExportedCall(
+        scope, name.full, seal(node.component(_Keys).all, header, name.context, name.full), service
+    )
 
 
 def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
@@ -187,14 +208,17 @@ def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
 # --- the callee -------------------------------------------------------------------------------------------
 
 
-def join_gen(kind: type[C], node: Node, text: str, name: str) -> OpGen[C]:
+def join_gen(kind: type[C], node: Node, text: str, name: CallName) -> OpGen[C]:
     """
     Verify the transaction header in `text`, and return an object for joining the transaction that it names.
 
     This implements `Cluster.join_transaction`.
     """
     keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
-    header = Header(*unseal(keys, Header, text, name))
+    try:
+        header, is_legacy = Header(*unseal(keys, Header, text, name.context)), False
+    except AuthenticationError:
+        header, is_legacy = Header(*unseal(keys, Header, text, name.full)), True
     arrived_ms = node.clock()
     try:
         session = yield from coordinator.gtids.session_gen()
@@ -213,37 +237,67 @@ def join_gen(kind: type[C], node: Node, text: str, name: str) -> OpGen[C]:
         if node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
             process = coordinator.agent.process_name
-            return kind(
-                _Request(node, ServiceBranch(call, process, node_tag(process), expires_ms), text, session)
-            )
+            branch = ServiceBranch(call, process, node_tag(process), expires_ms)
+            return kind(_Request(node, branch, text, session, is_legacy=is_legacy))
         status, reason, why = Status.LATE, "deadline", "its header has expired"
     raise TransactionAborted(
         f"the transaction was aborted ({reason}): {why}",
         reason=reason,
         gtid=header.gtid,
-        vote=seal(keys, CalleeVote(status, why[:REASON_SIZE_MAX]), text),
+        vote=seal(keys, CalleeVote(status, _truncate(why, REASON_BYTES_MAX)), text),
     )
 
 
-class _Request:
-    """An incoming request whose transaction header has been verified. It also stores the signed vote once that is known."""
+def _truncate(text: str, size_bytes: int) -> str:
+    return text.encode(errors="replace")[:size_bytes].decode(errors="ignore")
 
-    def __init__(self, node: Node, branch: ServiceBranch, header: str, session: int) -> None:
+
+class _Request:
+    """
+    An incoming request whose transaction header has been verified. It also stores the signed vote once that is known.
+
+    Args:
+        is_legacy: Whether the caller runs version 0.1.
+    """
+
+    def __init__(
+        self, node: Node, branch: ServiceBranch, header: str, session: int, *, is_legacy: bool
+    ) -> None:
         self.node = node
         self.branch = branch
         self.header = header
         self.vote = ""
+        self.vote_bytes_max = VOTE_BYTES_MAX
         self._session = session
+        self._is_legacy = is_legacy
 
     def join(self, is_async: bool) -> HttpCallee:
         branches = self.node.component(Host).service_branches
         loop = asyncio.get_running_loop() if is_async else None
-        return HttpCallee(self.node, branches, self.branch, self._session, self._seal_vote, loop)
+        return HttpCallee(self.node, branches, self.branch, self._session, self, loop)
 
-    def _seal_vote(self, reply: ServiceReply) -> None:
-        payload = reply.payload[:REASON_SIZE_MAX] if isinstance(reply.payload, str) else reply.payload
-        vote = CalleeVote(reply.status, payload, self._session, self.branch.execution)
-        self.vote = seal(self.node.component(_Keys).all, vote, self.header)
+    def explain_oversize(self, vote: ServiceReply) -> str:
+        if (size := len(self._seal(vote))) <= self.vote_bytes_max:
+            return ""
+        return (
+            f"its vote needs {size} bytes, but only {self.vote_bytes_max} fit in the 4 KiB of response headers that "
+            "gateways accept. The vote lists every branch, so make fewer calls from this handler, or send smaller headers"
+        )
+
+    def cast(self, vote: ServiceReply) -> None:
+        if isinstance(vote.payload, str):
+            # The other half is for the remaining fields, the MACs and the overhead of base64.
+            vote = vote._replace(
+                payload=_truncate(vote.payload, min(REASON_BYTES_MAX, self.vote_bytes_max // 2))
+            )
+        self.vote = self._seal(vote)
+
+    def _seal(self, reply: ServiceReply) -> str:
+        read = (
+            [] if self._is_legacy else sorted({each.database for each in reply.accesses if not each.is_write})
+        )
+        vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, read)
+        return seal(self.node.component(_Keys).all, vote, self.header)
 
 
 class _CalleeBase(_TransactionBase):
@@ -275,6 +329,16 @@ class _CalleeBase(_TransactionBase):
             raise UsageError("the vote is made at the end of the `with` block: read it afterwards")
         return self._request.vote
 
+    def limit_vote(self, size_bytes: int) -> None:
+        """
+        Lower the limit on the size of `vote`, which is 3,072 bytes by default and never less than 512.
+
+        A vote lists every branch that was prepared for this request. If the list does not fit, the vote is "no".
+
+        .. versionadded:: 0.2
+        """
+        self._request.vote_bytes_max = max(VOTE_BYTES_MIN, min(size_bytes, VOTE_BYTES_MAX))
+
     def include_vote(self, vote: str) -> None:
         """
         Merge a downstream vote on the same request into this transaction's vote.
@@ -287,13 +351,14 @@ class _CalleeBase(_TransactionBase):
         request = self._request
         if _read_vote(request.node, vote, request.header) is None:
             return
-        call = ExportedCall(self._scope, "the forwarded request", request.header)
         try:
+            call = ExportedCall(self._scope, "the forwarded request", request.header)
             call.receive(vote)
         except CoordError as error:
             self.fail(error)
-        if call.refusal:
-            self.fail(call.refusal)  # which is more informative than the status of the response
+        else:
+            if call.refusal:
+                self.fail(call.refusal)  # which is more informative than the status of the response
 
 
 class CalleeTransaction(_CalleeBase, Transaction):

@@ -248,6 +248,7 @@ class _ServiceBase:
         If no reply ever arrives, the transaction can no longer commit.
         """
         step = participant.call(operation, payload, work.expires_ms)
+        work.calls.note_sent(participant)
         is_lost = False
         while True:
             try:
@@ -278,6 +279,7 @@ class _ServiceBase:
                 work.doom(f"the call of {self._name}.{operation} was given up")
                 raise
             step = participant.call_again(operation, payload, work.expires_ms)
+        work.calls.note_answered(participant)
         if answer.status == Status.UNSURE:
             work.missing_vote = answer.payload
             raise VoteMissing.of(answer.payload, work.gtid)

@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.contrib.web import independent_calls
 from coordlib.errors import AuthenticationError, TransactionAborted, UsageError, VoteMissing
 from coordlib.txn.exports import Header, seal, unseal
 from coordlib.wire.cose import MACKey
 from tests.contract.locks.test_locks import run_simulated
 from tests.contract.transactions.test_transactions import Store
-from tests.programs import until
+from tests.programs import service_of, until
 
 LONG = 60.0
 
@@ -111,7 +112,7 @@ def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Clu
 def test_chains_go_through_callees_and_services_in_any_order(cluster: coordlib.Cluster, store: Store) -> None:
     def step(path: str) -> None:
         """Write a row, and go on: "c" is a callee, "s" a service, "!" fails, and "?" is a callee that does not vote."""
-        with cluster.transaction() as tx:
+        with cluster.transaction() as tx, independent_calls():
             tx.enlist(store).append(path)
             if path.startswith("c"):
                 call(cluster, lambda tx: step(path[1:]))
@@ -137,6 +138,67 @@ def test_chains_go_through_callees_and_services_in_any_order(cluster: coordlib.C
         cluster.service("steps").go("c")  # the only participant, but not the only branch
     until(lambda: not store.held)
     assert sorted(store.rows) == ["", "", "c", "c", "cssc", "sc", "ssc"]
+
+
+@pytest.mark.parametrize(
+    ("writer", "reader"),
+    [("c", "c"), ("c", "cc"), ("cc", "c"), ("c", "sc"), ("sc", "c"), ("s", "c"), ("c", "s"), ("cs", "cs")],
+)
+def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_nested(
+    cluster: coordlib.Cluster, store: Store, writer: str, reader: str
+) -> None:
+    """A path describes a chain of calls, in which "c" is an exported call and "s" is a hosted service."""
+
+    def follow(path: str, rows: list[str]) -> None:
+        if path.startswith("c"):
+            call(cluster, lambda tx: follow(path[1:], rows))
+        elif path.startswith("s"):
+            cluster.service("relay").follow(path[1:], rows)
+        else:
+            cluster.current_transaction().enlist(store).extend(rows)
+
+    cluster.participant("relay")(service_of(follow=follow))
+    cluster.host_services()
+    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG):
+        follow(writer, ["missed"])
+        follow(reader, [])
+    with cluster.transaction(timeout=LONG):
+        follow(reader, [])
+        follow(writer, ["after a lookup"])
+    with cluster.transaction(timeout=LONG), independent_calls():
+        follow(writer, ["independent"])
+        follow(reader, [])
+    until(lambda: not store.held)
+    assert sorted(store.rows) == ["after a lookup", "independent"]
+
+
+@pytest.mark.parametrize(("outer", "inner"), [(["row"], []), ([], ["row"])])
+def test_a_callee_cannot_share_a_database_with_its_own_callee(
+    cluster: coordlib.Cluster, store: Store, outer: list[str], inner: list[str]
+) -> None:
+    def handler(tx: Any) -> None:
+        tx.enlist(store).extend(outer)
+        call(cluster, lambda tx: tx.enlist(store).extend(inner))
+
+    with pytest.raises(TransactionAborted, match="independent_calls"), cluster.transaction(timeout=LONG):
+        call(cluster, handler)
+    until(lambda: not store.held)
+    assert store.rows == []
+
+
+@pytest.mark.parametrize(("first", "second"), [(["a"], []), ([], ["b"]), (["a"], ["b"])])
+def test_parallel_calls_to_one_database_abort_if_either_writes(
+    cluster: coordlib.Cluster, store: Store, first: list[str], second: list[str]
+) -> None:
+    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG):
+        calls = [cluster.export_transaction("call") for _ in range(2)]
+        for exported, rows in zip(calls, [first, second], strict=True):
+            with cluster.join_transaction(exported.header, "call") as tx:
+                tx.enlist(store).extend(rows)
+            with contextlib.suppress(TransactionAborted):
+                exported.receive(tx.vote)
+    until(lambda: not store.held)
+    assert store.rows == []
 
 
 async def test_services_can_be_called_in_parallel(cluster: coordlib.AsyncCluster) -> None:

@@ -28,7 +28,7 @@ from starlette.routing import Mount, Route
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
-from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
+from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, independent_calls
 from coordlib.txn.resources.sqlite import SQLite
 from tests.programs import until
 from tests.unit.txn.databases import INSERT, Postgres
@@ -106,6 +106,7 @@ class Network(httpx.BaseTransport):
         self.names, self.shop, self.is_losing = paths, shop, False
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
+        self.header = request.headers[HEADER]
         for name in self.names:
             self.shop.also = lambda tx, name=name: tx.enlist(self.shop.database).execute(INSERT, [name])  # type: ignore[misc]
             response = httpx.WSGITransport(self.shop.app).handle_request(request)
@@ -189,7 +190,7 @@ def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -
     ):
         shop.client().post("/stock/200")
         tx._scope.work.expires_ms = shop.cluster._node.clock() + 200
-        call = shop.cluster.export_transaction("POST /stock/200")
+        call = shop.cluster.export_transaction("POST")
         response = httpx.Client(transport=httpx.WSGITransport(shop.app)).post(
             f"{ORIGIN}/stock/200", headers={HEADER: call.header}
         )
@@ -251,12 +252,11 @@ def test_the_timeout_of_the_transaction_limits_a_request_and_aborts(shop: Shop) 
 
 
 def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> None:
+    network = Network(shop, "heard")
     with shop.transaction():
-        shop.client(Network(shop, "heard")).post("/nothing/200")
-    late = httpx.Request(
-        "POST", f"{ORIGIN}/nothing/200", headers={HEADER: shop.requests[0]["HTTP_COORDLIB_TRANSACTION"]}
-    )
-    Network(shop, "late").handle_request(late)
+        shop.client(network).post("/nothing/200")
+    late = httpx.Request("POST", f"{ORIGIN}/nothing/200", headers={HEADER: network.header})
+    assert Network(shop, "late").handle_request(late).status_code == 200
     shop.inquire()
     assert shop.names() == ["heard"]
 
@@ -300,19 +300,14 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
 # --- headers ----------------------------------------------------------------------------------------------
 
 
-def test_a_header_is_refused_for_another_call_before_the_handler_runs(shop: Shop) -> None:
+def test_a_header_is_refused_for_another_method_before_the_handler_runs(shop: Shop) -> None:
+    network = Network(shop, "heard")
     with shop.transaction():
-        shop.client().post("/nothing/200?a=1")
-    header = shop.requests.pop()["HTTP_COORDLIB_TRANSACTION"]
+        shop.client(network).post("/nothing/200")
     stranger = httpx.Client(base_url=ORIGIN, transport=httpx.WSGITransport(shop.app))
-    for method, url, text in [
-        ("PUT", "/nothing/200?a=1", header),
-        ("POST", "/stock/200?a=1", header),
-        ("POST", "/nothing/200?a=2", header),
-        ("POST", "/nothing/200?a=1", ""),
-    ]:
-        assert stranger.request(method, url, headers={HEADER: text}).status_code == 403
-    assert shop.requests == []
+    for method, text in [("PUT", network.header), ("POST", "")]:
+        assert stranger.request(method, "/nothing/200", headers={HEADER: text}).status_code == 403
+    assert len(shop.requests) == 1
 
 
 @pytest.mark.parametrize(
@@ -320,7 +315,8 @@ def test_a_header_is_refused_for_another_call_before_the_handler_runs(shop: Shop
     [
         [],
         ["inventory:8000"],
-        ["http://a/b"],
+        ["http://a/b?c"],
+        ["http://a/b/*"],
         ["http://*.a"],
         ["http://a:b"],
         ["http://a "],
@@ -369,7 +365,7 @@ def test_only_listed_origins_take_part_also_after_a_redirect(shop: Shop, library
             with pytest.raises(Undo), shop.transaction():
                 client.post(f"{listed}/undone/307?{other}/payment/200")
                 raise Undo
-            with shop.transaction():
+            with shop.transaction(), independent_calls():
                 client.post(f"{listed}/nothing/307?{listed}/a%20b/200")
                 client.post(f"{listed}/nothing/200?é")
                 client.post(f"{listed}/café/200")
@@ -381,8 +377,8 @@ def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
     """A second middleware makes it, or a service behind a gateway."""
     client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
     with shop.transaction():
-        client.post("/stock/200")
         client.post("/nothing/404")
+        client.post("/stock/200")
     with pytest.raises(coordlib.TransactionAborted, match="status 409"), shop.transaction():
         client.post("/undone/409")
     assert shop.names() == ["stock"]
@@ -456,7 +452,8 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
         name, _, rest = names.partition("/")
         await insert(name)
         if rest:
-            await client.post(f"/rows/{rest}")
+            with independent_calls():
+                await client.post(f"/rows/{rest}")
         assert name != "raises"
 
     @app.get("/missing")
@@ -477,8 +474,9 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
         async with cluster:
             await cluster.resource(database)
             async with cluster.transaction(timeout=LONG):
-                await asyncio.gather(client.post("/rows/a/b/c"), client.post("/rows/hooked"))
                 assert (await client.get("/missing")).status_code == 404
+                with independent_calls():
+                    await asyncio.gather(client.post("/rows/a/b/c"), client.post("/rows/hooked"))
             with pytest.raises(coordlib.TransactionAborted, match="AssertionError"):
                 async with cluster.transaction(timeout=LONG):
                     assert (await client.post("/rows/d/raises")).status_code == 200
@@ -654,7 +652,7 @@ def post_asgi(url, **options):
 for post in (post_wsgi, post_asgi):
     @cluster.transactional(timeout=60)
     def order():
-        assert (post(f"http://a/{post.__name__}%20a?a=b%20c"), post("http://a/missing")) == (200, 404)
+        assert (post("http://a/missing"), post(f"http://a/{post.__name__}%20a?a=b%20c")) == (404, 200)
 
     order()
     tx = cluster.transaction(timeout=60).begin()
@@ -663,7 +661,7 @@ for post in (post_wsgi, post_asgi):
     with contextlib.suppress(coordlib.TransactionAborted), cluster.transaction(timeout=60):
         assert post("http://a/half") == 200
     assert post(f"http://a/alone_{post.__name__}") == 200
-bare = httpx.Client(transport=client._transport._transport)
+bare = httpx.Client(transport=httpx.WSGITransport(get_wsgi_application()))
 assert bare.post("http://a/stranger", headers={"Coordlib-Transaction": "x"}).status_code == 403
 """
 

@@ -22,6 +22,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.types import String
 
 import coordlib
+from coordlib.contrib.web import independent_calls
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.txn.branches import BranchFailed, Finish, Vote
 from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy, SQLAlchemyBranch
@@ -331,8 +332,9 @@ def test_a_callee_frees_its_scoped_session_and_its_connection_at_the_vote(
             scoped.remove()
 
     with cluster.transaction():
-        call(cluster, partial(add, "a"))
-        call(cluster, partial(add, "b"))
+        with independent_calls():
+            call(cluster, partial(add, "a"))
+            call(cluster, partial(add, "b"))
         assert (heard, db.rows()) == ([], [])
     assert (heard, db.rows()) == (["after_commit"] * 2, ["a", "b"])
     with pytest.raises(coordlib.TransactionAborted, match="IntegrityError"), cluster.transaction():

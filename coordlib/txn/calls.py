@@ -1,0 +1,134 @@
+"""
+Detecting calls that may have missed each other's writes.
+
+Each HTTP call runs in a database transaction of its own, and its writes remain invisible until the decision. A call that
+depends on them would get a wrong answer without any error, and its caller cannot know whether it does.
+
+Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later went to
+the same HTTP service or used the same database. Calls that the application has declared independent are exempt. So are two
+branches that were both reached through `cluster.service` alone.
+
+Each process checks only the calls that it has made. A vote reports the databases that were used anywhere beneath it, so
+two calls in different processes are compared by the closest caller that they have in common.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Final
+
+from coordlib.txn.service import DatabaseAccess, RemoteParticipant
+
+__all__ = ["REMEDIES", "CallHistory", "independent_calls"]
+
+REMEDIES: Final = (
+    "Call one endpoint that does both steps, or use cluster.service, whose calls share a database transaction. If the first "
+    "request is only a lookup, send it in `with outside_transaction():`. If neither call depends on the other, make both in "
+    "one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
+)
+
+_declaration: ContextVar[object] = ContextVar("coordlib_independent_calls", default=None)
+
+
+@contextmanager
+def independent_calls() -> Iterator[None]:
+    """
+    Declare that no call in this block needs to see what another call in the block has written.
+
+    The calls may then go to the same service or database, one after another or in parallel::
+
+        with cluster.transaction(), independent_calls():
+            client.post("/stock/apple/reservations")
+            client.post("/stock/pear/reservations")
+
+    They still commit or abort with the transaction. coordlib cannot verify the declaration: if each call picks the next free
+    seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
+
+    The declaration does not cover calls before or after the block. In a callee, it also means that the calls are independent
+    of the handler's own database work. Use a plain `with` in asynchronous code too.
+
+    .. versionadded:: 0.2
+    """
+    token = _declaration.set(_declaration.get() or object())
+    try:
+        yield
+    finally:
+        _declaration.reset(token)
+
+
+@dataclass(slots=True)
+class _Call:
+    """One HTTP call, or all the calls to one hosted service. Its times are positions in the order of events."""
+
+    callee: RemoteParticipant
+    service: str
+    declaration: object
+    sent_at: int
+    answered_at: float = math.inf
+
+    def may_depend_on(self, other: _Call) -> bool:
+        is_independent = self.declaration is not None and self.declaration is other.declaration
+        return self is not other and not is_independent and self.answered_at > other.sent_at
+
+
+class CallHistory:
+    """The calls that this process has made in one transaction, including those that have already voted read-only."""
+
+    def __init__(self) -> None:
+        self._calls: dict[RemoteParticipant, _Call] = {}
+        self._events = itertools.count()
+
+    def note_sent(self, callee: RemoteParticipant, service: str = "") -> None:
+        """Record that a call is about to be sent. `service` is the listed URL, if it goes to an HTTP service."""
+        declaration = _declaration.get()
+        call = self._calls.setdefault(callee, _Call(callee, service, declaration, next(self._events)))
+        if call.declaration is not declaration:
+            call.declaration = None
+
+    def note_answered(self, callee: RemoteParticipant) -> None:
+        self._calls[callee].answered_at = next(self._events)
+
+    def accesses(self) -> set[DatabaseAccess]:
+        """Return the database accesses that the callees have reported in their votes."""
+        return {access for callee in self._calls.copy() for access in callee.accesses}
+
+    def explain_missed_write(self, own: Collection[DatabaseAccess] = ()) -> str:
+        """
+        Return an error message if the votes so far show that a call cannot see a write that it may need, or "" otherwise.
+
+        Args:
+            own: The accesses of this process, if it is serving a call itself.
+        """
+        calls = self._calls.copy().values()  # other threads may be making calls
+        for writer, call in itertools.product([each for each in calls if each.callee.prepared], calls):
+            if not call.may_depend_on(writer):
+                continue
+            if call.service and call.service == writer.service:
+                return _explain(call.callee.label, writer.callee.label, f"the service {call.service}")
+            if database := _shared_database(writer.callee.accesses, call.callee.accesses):
+                return _explain(call.callee.label, writer.callee.label, database)
+        for callee in (call.callee for call in calls if call.declaration is None):
+            if database := _shared_database(own, callee.accesses):
+                return _explain(callee.label, "its caller", database)
+            if database := _shared_database(callee.accesses, own):
+                return _explain("the handler", callee.label, database)
+        return ""
+
+
+def _shared_database(writer: Collection[DatabaseAccess], reader: Collection[DatabaseAccess]) -> str:
+    for write, read in itertools.product(sorted(writer), reader):
+        if write.is_write and write.database == read.database and (write.is_over_http or read.is_over_http):
+            return f"the database {write.database!r}"
+    return ""
+
+
+def _explain(reader: str, writer: str, place: str) -> str:
+    return (
+        f"{reader} cannot see what {writer} has done in {place}, because each HTTP call is a separate database "
+        f"transaction that commits only at the end. {REMEDIES}"
+    )
