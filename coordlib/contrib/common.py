@@ -1,4 +1,4 @@
-"""Helpers shared by the adapters: finding the configured cluster, failing a request, and shortening long names."""
+"""Helpers shared by the adapters: finding the configured cluster and the request's transaction, and shortening long names."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.core.scope import Scope, ScopeRole, innermost_scope
 from coordlib.errors import ConfigError
 
-__all__ = ["cluster_of", "fail_request", "request_scope", "short"]
+__all__ = ["cluster_of", "request_scope", "short"]
 
 NAME_SIZE_BYTES_MAX: Final = 200  # leaves room for a prefix
 
@@ -43,12 +43,6 @@ def request_scope() -> Scope | None:
     """Return the scope of the transaction that the current HTTP request has joined, or None if there is none."""
     scope = innermost_scope()
     return scope if scope is not None and scope.role is ScopeRole.HTTP_CALLEE and scope.is_open else None
-
-
-def fail_request(error: Exception) -> None:
-    """Fail the current request's transaction because its handler raised `error`. Do nothing if there is no transaction."""
-    if (scope := request_scope()) is not None:
-        scope.fail(error)
 
 
 def short(name: str) -> str:

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
-from django.core.signals import got_request_exception
 from django.http import HttpResponse
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.scope import innermost_scope
 from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
-from coordlib.contrib.common import cluster_of, fail_request, request_scope
+from coordlib.contrib.common import cluster_of, request_scope
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, join_request, note_response
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
@@ -140,9 +136,7 @@ class TransactionMiddleware:
             markcoroutinefunction(self)
         self._cluster = _cluster()
         register_databases()
-        wrap_views(_report_exceptions)
         wrap_views(_report_rollbacks, is_inside=True)
-        got_request_exception.connect(_report_unhandled)
         self._cluster.is_ready()  # start now, so that a dead worker's branches are recovered without delay
 
     def __call__(self, request: Any) -> Any:
@@ -170,41 +164,6 @@ class TransactionMiddleware:
         response[VOTE_HEADER] = transaction.vote
         return response
 
-    def process_exception(self, request: Any, exception: Exception) -> None:
-        """Fail the transaction if rendering a template response raises, which happens after the view has returned."""
-        fail_request(exception)
-
-
-def _report_exceptions(view: View, atomic_aliases: list[str]) -> View:
-    """
-    Wrap `view` so that an exception from it fails the request's transaction.
-
-    We cannot rely on `process_exception`, because Django skips it if another middleware handles the exception first.
-    """
-    if innermost_scope() is None:
-        return view
-
-    @wraps(view)
-    def report(*arguments: Any, **options: Any) -> Any:
-        with _reporting():
-            return view(*arguments, **options)
-
-    @wraps(view)
-    async def report_async(*arguments: Any, **options: Any) -> Any:
-        with _reporting():
-            return await view(*arguments, **options)
-
-    return report_async if iscoroutinefunction(view) else report
-
-
-@contextmanager
-def _reporting() -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        fail_request(error)
-        raise
-
 
 def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
     """
@@ -225,9 +184,3 @@ def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
         return response
 
     return report
-
-
-def _report_unhandled(**_: object) -> None:
-    """Fail the request's transaction when a middleware raises, because `handler500` may respond with any status code."""
-    if isinstance(error := sys.exception(), Exception):
-        fail_request(error)

@@ -289,19 +289,13 @@ class ASGIMiddleware:
         self.app = app
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
-        self._is_watching = False
 
-    def _adapt_to_framework(self, scope: Message) -> AbstractContextManager[None]:
+    def _adapt_to_framework(self) -> AbstractContextManager[None]:
         """Return a context manager in which the application serves a request that is part of a transaction."""
         if "starlette" not in sys.modules:
             return nullcontext()
         from coordlib.contrib import starlette
 
-        if not self._is_watching:
-            self._is_watching = True
-            # After `add_middleware`, the scope has the application, and `self.app` is only its next layer.
-            starlette.watch_exception_handlers(scope.get("app"))
-            starlette.watch_exception_handlers(self.app)
         return starlette.extra_thread()
 
     async def __call__(self, scope: Message, receive: Callable[[], Awaitable[Message]], send: Send) -> None:
@@ -334,7 +328,7 @@ class ASGIMiddleware:
         try:
             async with block:
                 await block.enter_async_context(transaction)
-                with self._adapt_to_framework(scope):
+                with self._adapt_to_framework():
                     await self.app(scope, receive, send_with_vote)
                 if not has_started:
                     transaction.fail("it sent no response")

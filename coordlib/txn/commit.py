@@ -22,7 +22,7 @@ Source: Gray and Lamport, "Consensus on Transaction Commit".
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from coordlib.errors import (
@@ -204,6 +204,8 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
     if refusal is not None:
         yield from abort_gen(tx, context)
         raise refusal
+    if tx.request_error is not None:
+        return (yield from _end_failed_request_gen(tx, context))
     if not tx.participants:
         return (yield from _commit_state_gen(tx, context))
     if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
@@ -221,6 +223,28 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
     if context.clock() >= tx.expires_ms:
         return _aborted(tx, "deadline", "its timeout expired before it could commit")
     return None
+
+
+def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
+    """
+    End a transaction in which a view has raised. Like a callee, it aborts unless it wrote nothing, so a 404 remains a 404.
+
+    Raises:
+        TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
+    """
+    if not tx.change.writes:
+        with suppress(ResourceNotTwoPhase):
+            check_all_can_prepare(tx.participants)
+            yield from _prepare_gen(tx, context)
+            if not _prepared(tx):
+                return (yield from _commit_state_gen(tx, context))
+    has_voted = tx.state is State.PREPARING
+    yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
+    why = (
+        f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send that "
+        "response, catch this error in your middleware, or begin the transaction in the view"
+    )
+    raise _aborted(tx, "doomed", why, tx.request_error)
 
 
 def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:

@@ -177,6 +177,7 @@ class TransactionRecord(Work):
         locks: The locks that were acquired inside or around the transaction, which are set before the commit.
         outcome: COMMITTED or ABORTED once the outcome is certain, and None until then.
         failed_condition: After a conflict, the index in `change.conditions` of the condition that failed. Otherwise -1.
+        request_error: An exception that a view raised inside the transaction. If there is one, nothing may be written.
     """
 
     def __init__(self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int) -> None:
@@ -186,6 +187,7 @@ class TransactionRecord(Work):
         self.state = State.ACTIVE
         self.outcome: State | None = None
         self.failed_condition = -1
+        self.request_error: Exception | None = None
         self._service_numbers: dict[str, int] = {}
         self._next_service_number = itertools.count()
 
@@ -206,6 +208,10 @@ class TransactionRecord(Work):
         if self.outcome is None:
             return self.stage
         return "committed" if self.outcome is State.COMMITTED else "rolled back"
+
+    def fail_request(self, error: Exception) -> None:
+        if self.request_error is None:
+            self.request_error = error
 
     def number_service(self, name: str) -> int:
         """

@@ -76,6 +76,7 @@ class Scope:
         inner_blocks: The nested blocks that have joined the transaction and are still running.
         fail: A function that records why the work so far may be incomplete, such as an exception that left a nested
             block.
+        fail_request: A function that records an exception that a web framework is about to turn into a response.
         transaction: A function that returns the public transaction object, or None once the application has dropped it.
         revision: The revision of the replicated changes, once they are committed.
         enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
@@ -93,6 +94,7 @@ class Scope:
         self.blocks_event_loop = False
         self.inner_blocks: set[object] = set()
         self.fail: Callable[[BaseException | str], None] = work.fail
+        self.fail_request: Callable[[Exception], None] = work.fail
         self.transaction: Callable[[], object] = lambda: None
         self.revision = 0
         self.enlisting = threading.RLock()

@@ -111,7 +111,7 @@ class HttpCallee(_Callee):
         loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         super().__init__(node, branch, ScopeRole.HTTP_CALLEE, is_async=loop is not None)
-        self.scope.fail = self.fail
+        self.scope.fail = self.scope.fail_request = self.fail
         self._branches = branches
         self._session = session
         self._ballot = ballot

@@ -126,6 +126,7 @@ class TransactionInitiator:
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
+        self.scope.fail_request = self.record.fail_request
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
         self._turn = turn
@@ -199,6 +200,8 @@ class TransactionInitiator:
         yield from self.locks.release_gen()
         self._is_concluded = True
         is_committed = None if self.record.outcome is None else self.record.outcome is State.COMMITTED
+        if self.record.request_error is not None:
+            is_committed = False  # even if there was nothing to roll back, its on-commit hooks must not run
         if is_committed is not None:
             self._node.count_transaction(is_committed=is_committed)
         if self.scope.has_outcome_hooks:

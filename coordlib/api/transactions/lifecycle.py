@@ -18,6 +18,7 @@ from typing import Protocol
 
 from coordlib.api.core.routing import sender
 from coordlib.api.core.scope import Scope, TransactionBlock
+from coordlib.api.core.views import watch_views
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
 from coordlib.ops.aio import asyncio, running_loop
@@ -152,6 +153,7 @@ class Lifecycle:
         """
         if self._phase is not _Phase.NEW:
             raise UsageError("a transaction can begin only once: make a new one")
+        watch_views()
         finisher = self._open_finisher()
         scope = finisher.scope
         try:
