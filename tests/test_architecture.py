@@ -101,6 +101,7 @@ PURE = [
     *(
         PACKAGE / "txn" / f"{name}.py"
         for name in (
+            "advisory",
             "branches",
             "calls",
             "commit",

@@ -194,6 +194,9 @@ class Branch(Protocol):
     It is called before the branch is handed over to background recovery. The application continues after that, so the
     branch must stop sharing the connection.
 
+    A branch may provide `has_written() -> bool`. Without it, the branch is assumed to have written when the application
+    releases an advisory lock. See `coordlib.txn.advisory`.
+
     If the database can read from a snapshot, the branch must provide `has_snapshot() -> bool`, which returns True if
     later reads could miss changes that other transactions have already committed. Acquiring a lock in that state counts
     as a conflict. Once it has returned True, the branch no longer needs to be able to commit.

@@ -32,6 +32,7 @@ from typing import Any, Final
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, StepResult, Together
+from coordlib.txn.advisory import HELD_AT_VOTE
 from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
@@ -379,6 +380,8 @@ class ServiceBranches:
         accesses = tuple(sorted(own | branch.calls.accesses()))
         if failed is None and (why := branch.calls.explain_missed_write(own)):
             failed = BranchFailed(why)
+        if failed is None and prepared and branch.advisory_locks.outside_holders:
+            failed = BranchFailed(HELD_AT_VOTE)
         locks = [] if branch.locks is None else branch.locks.held()
         if failed is None and prepared and locks:
             branch.has_pins = True

@@ -25,6 +25,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from coordlib.errors import TransactionAborted, UsageError, invariant
+from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import BranchName, text_of
@@ -108,6 +109,7 @@ class Work(ABC):
         services: The participants that are services, by name.
         calls: The calls that have been made, for detecting one that has missed the writes of another.
         calls_in_progress: A marker for each service that is being called, because calls to one service must not overlap.
+        advisory_locks: The session-level database locks that the application has used.
         doomed: The reason why the transaction cannot commit, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
@@ -127,6 +129,7 @@ class Work(ABC):
         self.services: dict[str, RemoteParticipant] = {}
         self.calls = CallHistory()
         self.calls_in_progress: dict[str, object] = {}
+        self.advisory_locks = AdvisoryLocks()
         self.doomed = self.missing_vote = ""
         self.is_exported = self.has_pins = self.has_orm = False
         self.unfinished: tuple[str, ...] = ()

@@ -18,6 +18,7 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
 from coordlib.ops.aio import asyncio
 from coordlib.ops.request import Do, OpGen, Together
+from coordlib.txn.advisory import RELEASED_EARLY, LockStatement
 from coordlib.txn.branches import Branch
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
 
@@ -97,6 +98,11 @@ class AutoEnlister:
     def connection_to(self, resource: object) -> Any:
         self._scope.check_active()
         return _find_or_adopt(self._scope, resource, ...) or enlist(self._scope, resource, ...)
+
+    def before_lock_statement(self, statement: LockStatement, connection: object) -> None:
+        work = self._scope.work
+        if self.is_open and not work.advisory_locks.protect(statement, connection, work.participants):
+            work.doom(RELEASED_EARLY)
 
     def on_commit(self, hook: Hook, async_hook: Hook) -> None:
         self._scope.add_hook("on_commit", hook, async_hook)

@@ -182,6 +182,9 @@ class _AsyncpgConnection:
     def disable_prepared_statements(self) -> None:
         """Do nothing, because asyncpg's prepared statements can only be turned off in the engine's options."""
 
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        """Do nothing, because asyncpg is only used through SQLAlchemy, which reports the statements itself."""
+
     def execute(self, sql: str) -> Flow[Rows]:
         with self._translating_errors():
             if not sql.startswith(("SELECT", "SHOW")):

@@ -21,12 +21,20 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from coordlib.errors import ConfigError, UsageError
+from coordlib.txn.advisory import LockStatement
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.frameworks import frameworks
 from coordlib.txn.resources import django_internals
 from coordlib.txn.resources.common import CONNECT_S, ResourceBase
 from coordlib.txn.resources.django_internals import Connection, View
-from coordlib.txn.resources.orm import CurrentTransaction, Ending, OrmBranch, connect_within, watching_if_open
+from coordlib.txn.resources.orm import (
+    CurrentTransaction,
+    Ending,
+    OrmBranch,
+    connect_within,
+    report_lock_statement,
+    watching_if_open,
+)
 
 # isort: split
 from asgiref.sync import sync_to_async
@@ -402,6 +410,12 @@ class DjangoBranch(OrmBranch[Django]):
         default_role = self.connection.settings_dict["OPTIONS"].get("assume_role") or "none"
         return None if (search_path, role) == (default_path, default_role) else (search_path, role)
 
+    def keep_advisory_locks(self) -> bool:
+        if self._connection.needs_rollback and self._branch is not None:
+            self._branch.abandon()  # Django will refuse to run the unlock, so free the locks by disconnecting
+            return False
+        return super().keep_advisory_locks()
+
     def abandon(self) -> None:
         self._release(Ending.ROLLED_BACK)
 
@@ -558,14 +572,16 @@ def _taken(alias: str) -> UsageError:
 
 def _guard(connection: Connection, sql: object) -> None:
     """
-    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction.
+    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction, and report advisory locks.
 
-    This catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
+    The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
     """
     if _connection_for(connection) is not connection:
         raise UsageError(
             "this connection is not that of the current transaction: look it up again in django.db.connections"
         )
+    if (statement := LockStatement.parse(sql)) and not connection.is_in_test_case:
+        report_lock_statement(statement, connection.wrapper, [each.find_transaction for each in _attached])
     if connection.owner is not None:
         return
     alias = connection.wrapper.alias

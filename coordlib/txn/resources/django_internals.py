@@ -89,10 +89,16 @@ class Connection:
         """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
         # The guarded methods call those of a second wrapper, which avoids a reference cycle.
         cursor, unguarded = wrap(driver_cursor), wrap(driver_cursor)
-        for name in ("callproc", "copy", "stream"):
+        vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
+        for name in ("copy", "stream"):
             if hasattr(driver_cursor, name):
                 setattr(cursor, name, partial(self._call_guarded, getattr(unguarded, name)))
         return cursor
+
+    def _call_procedure(self, cursor: Any, procname: str, *arguments: object, **options: object) -> Any:
+        if self.guard is not None:
+            self.guard(self, f"{procname}()")
+        return cursor.callproc(procname, *arguments, **options)
 
     def _call_guarded(self, method: Callable[..., T], /, *arguments: object, **options: object) -> T:
         if self.guard is not None:

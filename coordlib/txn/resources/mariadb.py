@@ -33,6 +33,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
+from coordlib.txn.advisory import RELEASED_EARLY, LockStatement
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
 from coordlib.txn.resources.common import (
@@ -417,7 +418,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         except BaseException:
             self._unwatch()
             raise
-        self._statements = _StatementWatch(connection)
+        self._statements = _StatementWatch(connection, self.has_written)
 
     def _begin(self) -> None:
         is_in_transaction, self._isolation, self._writes_before, *timeouts = _row(self.connection, _SESSION)
@@ -460,6 +461,16 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
     def has_snapshot(self) -> bool:
         # The server does not report this. Even an INSERT takes the snapshot if one of its triggers reads.
         return self._isolation == "REPEATABLE-READ" and self._statements.has_used_tables
+
+    def has_written(self) -> bool:
+        try:
+            return bool(_row(self.connection, _WRITES)[0] != self._writes_before)
+        except pymysql.MySQLError:
+            return True
+
+    def keep_advisory_locks(self) -> bool:
+        """Return False, because MariaDB has no advisory locks that belong to a transaction."""
+        return False
 
     def prepare(self) -> Vote:
         if not self._end_statements(will_prepare=True):
@@ -511,7 +522,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         self._statements.end()
         try:
             if problem is None:
-                must_prepare: bool = will_prepare and _row(connection, _WRITES)[0] != self._writes_before
+                must_prepare = will_prepare and self.has_written()
                 if must_prepare:
                     self.resource.insert_marker(connection, self.gtid, self.bqual)
                 _execute(connection, f"XA END {self._xid}")
@@ -584,14 +595,16 @@ _WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNOREC
 
 class _StatementWatch:
     """
-    A monitor that intercepts the statements on a connection, in order to detect failures and table access.
+    A monitor that intercepts the statements on a connection, in order to detect failures, table access and unlocks.
 
     Attributes:
         has_used_tables: Whether a statement may have read or written a table.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, has_written: Callable[[], bool]) -> None:
         self.has_used_tables = False
+        self._has_written = has_written
+        self._has_lost_lock = False
         self._connection = connection
         self._query = connection.query
         self._failures = Failures()
@@ -605,11 +618,15 @@ class _StatementWatch:
         return self._failures.error
 
     def problem(self) -> str | None:
-        return self._failures.problem() if self._connection.open else "its connection is lost"
+        if not self._connection.open:
+            return "its connection is lost"
+        return self._failures.problem() or (RELEASED_EARLY if self._has_lost_lock else None)
 
     def _watched_query(self, sql: str | bytes, unbuffered: bool = False) -> int:
         text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
         self.has_used_tables = self.has_used_tables or not _WITHOUT_TABLES.match(text)
+        if (statement := LockStatement.parse(text)) and statement.releases:
+            self._has_lost_lock |= statement.writes or self._has_written()
         try:
             result = _exchange(self._connection, self._query, sql, unbuffered)
         except pymysql.MySQLError as exc:

@@ -11,19 +11,27 @@ serve other requests while it waits for the decision, so it gives the connection
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any, Generic, Protocol, TypeVar
 
 from coordlib.ops.parallel import Stages
+from coordlib.txn.advisory import LockStatement
 from coordlib.txn.branches import Branch, BranchFailed, Vote
 from coordlib.txn.frameworks import HookContext
 from coordlib.txn.gtid import text_of
 from coordlib.txn.resources.common import Phase, ResourceBase, cleaning_up
 from coordlib.txn.resources.watchdog import watching
 
-__all__ = ["CurrentTransaction", "Ending", "OrmBranch", "connect_within", "watching_if_open"]
+__all__ = [
+    "CurrentTransaction",
+    "Ending",
+    "OrmBranch",
+    "connect_within",
+    "report_lock_statement",
+    "watching_if_open",
+]
 
 R = TypeVar("R", bound=ResourceBase)
 
@@ -52,6 +60,9 @@ class CurrentTransaction(Protocol):
     def connection_to(self, resource: object) -> Any:
         """Enlist a resource if necessary, and return its connection."""
 
+    def before_lock_statement(self, statement: LockStatement, connection: object) -> None:
+        """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
+
     def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
         """Register `hook` to be called after the commit. An asynchronous transaction awaits `async_hook()` instead."""
 
@@ -63,6 +74,10 @@ class _AdapterBranch(Branch, Protocol):
     def is_connected(self) -> bool: ...
 
     def has_snapshot(self) -> bool: ...
+
+    def has_written(self) -> bool: ...
+
+    def keep_advisory_locks(self) -> bool: ...
 
     def detach(self) -> bool: ...
 
@@ -96,6 +111,7 @@ class OrmBranch(Generic[R]):
         self._remaining_s = remaining_s
         self._branch: _AdapterBranch | None = None  # None until the ORM has a connection
         self._is_released = False
+        self._has_used_advisory_locks = False
 
     def __repr__(self) -> str:
         return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}>"
@@ -121,6 +137,18 @@ class OrmBranch(Generic[R]):
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         """Return the connection to the ORM, outside any transaction. If `is_usable` is false, make the ORM discard it."""
         raise NotImplementedError
+
+    # -- advisory locks
+
+    def has_written(self) -> bool:
+        return self._branch is not None and self._branch.has_written()
+
+    def note_advisory_lock(self) -> None:
+        self._has_used_advisory_locks = True
+
+    def keep_advisory_locks(self) -> bool:
+        """Hold the connection's advisory locks until the branch has finished. Return False if that cannot protect its work."""
+        return self._branch is not None and self._branch.keep_advisory_locks()
 
     # -- the commit protocol
 
@@ -167,6 +195,9 @@ class OrmBranch(Generic[R]):
     def _voting(self) -> Iterator[None]:
         try:
             self._check()
+            if self.is_callee and self._has_used_advisory_locks:
+                # A lock that is still held would be released after the response. This makes PostgreSQL refuse to prepare.
+                self.keep_advisory_locks()
             yield
         except BaseException as error:
             cause = error.__cause__
@@ -209,6 +240,15 @@ class OrmBranch(Generic[R]):
             is_usable = branch.is_connected
         with cleaning_up(self.resource.name):
             self._give_back(ending, is_usable=is_usable)
+
+
+def report_lock_statement(
+    statement: LockStatement, connection: object, finders: Iterable[Callable[[], CurrentTransaction | None]]
+) -> None:
+    """Announce `statement` to the caller's transaction on each cluster object that one of `finders` belongs to."""
+    for find_transaction in dict.fromkeys(finders):
+        if (transaction := find_transaction()) is not None:
+            transaction.before_lock_statement(statement, connection)
 
 
 def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:

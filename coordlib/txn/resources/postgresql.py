@@ -33,6 +33,7 @@ from weakref import WeakKeyDictionary
 
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError, invariant
 from coordlib.ops.parallel import Stages
+from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY, LockStatement
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
 from coordlib.txn.resources.common import (
@@ -85,6 +86,13 @@ _STATE_OF_SERVER: Final = (
     "current_setting('fsync'), pg_is_in_recovery()::text, pg_backend_pid()::text, "
     f"(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text, {_SYSTEM}"
 )
+# pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
+_KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
+    WHEN objsubid = 1 AND mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int8 << 32 | objid::int8)
+    WHEN objsubid = 1 THEN pg_advisory_xact_lock(classid::int8 << 32 | objid::int8)
+    WHEN mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int4, objid::int4)
+    ELSE pg_advisory_xact_lock(classid::int4, objid::int4)
+END)::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
 _ROLES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
@@ -132,6 +140,9 @@ class DriverConnection(Protocol):
         """Close the connection without waiting. It is safe to call this more than once."""
 
     def disable_prepared_statements(self) -> None: ...
+
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        """Pass each of the application's statements to `observer`, which must not do I/O. None stops that."""
 
     def execute(self, sql: str) -> Flow[Rows]:
         """Run statements without beginning a transaction, and return the rows of a query."""
@@ -347,7 +358,7 @@ class PostgreSQL(
         if self._cluster is not None and prepared_max == "0":
             raise ConfigError(
                 f"{self.name!r} has max_prepared_transactions = 0, the default, and cannot prepare: set it in "
-                "postgresql.conf to at least the number of connections, and restart the server"
+                "postgresql.conf to at least the number of branches that may be prepared at once, and restart the server"
             )
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
@@ -465,6 +476,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
         self._setting = f"{text_of(gtid)}/{bqual.hex()}"
         self._system = 0
         self._gid = ""
+        self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
+        self._has_lost_lock = False
 
     @property
     def is_connected(self) -> bool:
@@ -504,6 +517,11 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             if not isinstance(error, ConfigError):
                 connection.close()  # the transaction may have begun
             raise
+        connection.observe(self._note_statement)
+
+    def _note_statement(self, sql: bytes) -> None:
+        if not self._is_keeping_locks and (statement := LockStatement.parse(sql)) and statement.releases:
+            self._has_lost_lock = True
 
     def _settings(self, server: _Server) -> str:
         # Use SET rather than SELECT set_config(), because the application cannot choose an isolation level after a query.
@@ -536,9 +554,12 @@ class _Branch(BranchBase[PostgreSQL, Any]):
                 yield from self._rollback_unprepared_gen()
                 raise BranchFailed(f"the branch in {name!r} failed: {_text(exc)}") from exc
             setting, xid, timeline, _ = row
-            if setting == self._setting:
+            if setting != self._setting:
+                problem = _ENDED_IN_SQL  # the application has also begun a new transaction
+            elif xid and self._has_lost_lock:
+                problem = RELEASED_EARLY
+            else:
                 return _EVIDENCE.pack(int(xid), self._system, int(timeline, 16)) if xid else b""
-            problem = _ENDED_IN_SQL  # the application has also begun a new transaction
         yield from self._rollback_unprepared_gen()
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
         if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
@@ -582,7 +603,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
             if not self.is_connected:
                 raise  # the branch may have been prepared
             yield from self._rollback_unprepared_gen()
-            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {_text(exc)}") from exc
+            why = HELD_AT_VOTE if "both session-level and transaction-level" in str(exc) else _text(exc)
+            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {why}") from exc
         self.phase = Phase.PREPARED
         return Vote.YES
 
@@ -643,6 +665,8 @@ class _Branch(BranchBase[PostgreSQL, Any]):
 
     def _release(self) -> None:
         self._unwatch()
+        if not self._is_detached:
+            self._connection.observe(None)
         if self._give_back is not None:
             self._restore_options()
             self._give_back()
@@ -661,11 +685,36 @@ class PostgreSQLBranch(_Branch):
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
         self._unwatch()
+        self._connection.observe(None)
         self._is_detached = True
         return True
 
     def has_snapshot(self) -> bool:
         return self.resource.run(self._has_snapshot_gen())
+
+    def has_written(self) -> bool:
+        try:
+            ((xid,),) = self.resource.run(
+                self._connection.execute("SELECT pg_current_xact_id_if_assigned()::text")
+            )
+        except psycopg.Error:
+            return True
+        return bool(xid)
+
+    def keep_advisory_locks(self) -> bool:
+        """
+        Take every advisory lock that the session holds at transaction level too, which never has to wait.
+
+        Return False if the locks do not protect the branch's work even so. At the level REPEATABLE READ, the statement that
+        waited for a lock had already taken the snapshot, so the branch cannot see the rows of the previous holder.
+        """
+        self._is_keeping_locks = True
+        try:
+            ((isolation, _),) = self.resource.run(self._connection.execute(_KEEP_ADVISORY_LOCKS))
+        except psycopg.Error:
+            self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
+            return False
+        return isolation != "repeatable read"
 
     def prepare(self) -> Vote:
         return self.resource.run(self._prepare_gen())

@@ -8,6 +8,7 @@ also lets one thread send a statement to several servers before it waits for the
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
@@ -74,6 +75,20 @@ class PsycopgConnection:
 
     def disable_prepared_statements(self) -> None:
         self.driver.prepare_threshold = None
+
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        # Every cursor offers the statements that it executes to the cache of prepared statements.
+        cache = self.driver._prepared
+        vars(cache).pop("maybe_add_to_cache", None)
+        if observer is None:
+            return
+        add = cache.maybe_add_to_cache
+
+        def observe_and_add(query: Any, *arguments: Any) -> Any:
+            observer(bytes(query.query))
+            return add(query, *arguments)
+
+        vars(cache)["maybe_add_to_cache"] = observe_and_add
 
     def begin(self, settings: str) -> Flow[None]:
         driver = self.driver

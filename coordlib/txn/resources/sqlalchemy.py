@@ -24,11 +24,19 @@ from weakref import WeakSet
 
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.ops.parallel import Stages
+from coordlib.txn.advisory import LockStatement
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.resources import sqlalchemy_internals as internals
 from coordlib.txn.resources.common import CONNECT_S, LoopBranch, Phase, ResourceBase, cleaning_up
-from coordlib.txn.resources.orm import CurrentTransaction, Ending, OrmBranch, connect_within, watching_if_open
-from coordlib.txn.resources.sqlalchemy_internals import await_only, greenlet_spawn
+from coordlib.txn.resources.orm import (
+    CurrentTransaction,
+    Ending,
+    OrmBranch,
+    connect_within,
+    report_lock_statement,
+    watching_if_open,
+)
+from coordlib.txn.resources.sqlalchemy_internals import await_only, greenlet_spawn, in_greenlet
 from coordlib.txn.resources.watchdog import connect_in_time
 
 # isort: split
@@ -48,6 +56,8 @@ _SESSION_OPTIONS: Final[dict[str, Any]] = {
 }
 _BRANCH: Final = "coordlib_branch"
 """The key of the branch in the `info` of an enlisted session, and in the execution options of its connection."""
+
+_attached: Final[WeakSet[_EngineResource]] = WeakSet()
 
 
 class _EngineResource(ResourceBase):
@@ -75,7 +85,7 @@ class _EngineResource(ResourceBase):
         self._engine = engine
         self._connect_timeout = connect_timeout
         self._adapter = self._make_adapter(options)
-        self._find_transaction: Callable[[], CurrentTransaction | None] = lambda: None
+        self.find_transaction: Callable[[], CurrentTransaction | None] = lambda: None
         self._begun_inside: WeakSet[Connection] = WeakSet()
         connect = partial(connect_within, connect_timeout, engine.dialect.driver)
         internals.wrap_connecting(engine, connect, self._create_in_time, self._watching)
@@ -99,7 +109,8 @@ class _EngineResource(ResourceBase):
 
     def attach(self, find_transaction: Callable[[], CurrentTransaction | None], _: object) -> None:
         """Store the function that finds the caller's current transaction. `Cluster.resource` calls this on registration."""
-        self._find_transaction = find_transaction
+        self.find_transaction = find_transaction
+        _attached.add(self)
 
     def open(self, cluster: bytes) -> None:
         super().open(cluster)
@@ -154,7 +165,7 @@ class _EngineResource(ResourceBase):
             raise self._engine.dialect.loaded_dbapi.OperationalError(message) from error
 
     def _is_in_transaction(self) -> bool:
-        transaction = self._find_transaction()
+        transaction = self.find_transaction()
         return transaction is not None and transaction.is_open
 
     def _on_begin(self, connection: Connection) -> None:
@@ -368,6 +379,10 @@ class AsyncSQLAlchemyBranch(LoopBranch):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._blocking, name)
 
+    def has_written(self) -> bool:
+        """Return True if the branch may have written. The database can only be asked from within an asynchronous engine."""
+        return not in_greenlet() or self._blocking.has_written()
+
     def notify(self) -> None:
         self._wait("anotify")
 
@@ -565,6 +580,9 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     def _can_commit(self) -> bool:
         return self._failure is None and (self._branch is None or self._branch.phase is Phase.ACTIVE)
 
+    def has_written(self) -> bool:
+        return self.needs_flush or super().has_written()
+
     @property
     def needs_notify(self) -> bool:
         return self._stage is _Stage.OPEN and self.needs_flush
@@ -676,6 +694,13 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         if transaction is not None:
             with cleaning_up(self.resource.name), self._hook_context():
                 internals.announce_outcome(transaction, is_committed)
+
+
+# This listens to every engine, because libraries for advisory locks often create one of their own.
+@event.listens_for(Engine, "before_cursor_execute")
+def _before_cursor_execute(connection: Connection, cursor: object, sql: str, *_: object) -> None:
+    if statement := LockStatement.parse(sql):
+        report_lock_statement(statement, connection, [each.find_transaction for each in _attached])
 
 
 # The branch must begin before the application's own listeners run their statements.

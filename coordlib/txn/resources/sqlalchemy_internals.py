@@ -24,6 +24,7 @@ __all__ = [
     "begin_asyncpg",
     "close_unannounced",
     "greenlet_spawn",
+    "in_greenlet",
     "raise_wrapped",
     "seal",
     "wrap_connecting",
@@ -103,6 +104,13 @@ def wrap_connecting(
     )
     if getattr(pool._creator, "__module__", "") != "sqlalchemy.engine.create":
         pool._creator = lambda connection_record: create(partial(creator, connection_record))
+
+
+def in_greenlet() -> bool:
+    """Return True if the caller was started by `greenlet_spawn`, and can therefore use `await_only`."""
+    from greenlet import getcurrent  # only asynchronous engines need this package
+
+    return getcurrent().parent is not None
 
 
 def begin_asyncpg(adapted: Any) -> Any:

@@ -246,3 +246,27 @@ def test_a_column_mints_its_default(run: Run) -> None:
             await (await tx.enlist(rows)).execute(Table("async_row", MetaData(), name).insert())
 
     assert [name.isdecimal() for name in run(scenario)] == [True]
+
+
+def test_an_advisory_lock_is_kept_on_the_sessions_connection_and_refused_on_another(
+    run: Run, postgres: Postgres
+) -> None:
+    lock, unlock = (text(f"SELECT pg_advisory_{verb}(:key)").bindparams(key=7) for verb in ("lock", "unlock"))
+
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        async with cluster.transaction(timeout=60) as tx:
+            session = await tx.enlist(rows)
+            await session.execute(lock)
+            session.add(Row(name="kept"))
+            assert await session.scalar(unlock)
+            assert sql(postgres.look, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
+            await cluster.map("m").put("k", 1)
+        with pytest.raises(TransactionAborted, match="advisory lock"):
+            async with cluster.transaction(timeout=60) as tx, rows.engine.connect() as other:
+                await other.execute(lock)
+                session = await tx.enlist(rows)
+                session.add(Row(name="refused"))
+                await session.flush()
+                await other.execute(unlock)
+
+    assert run(scenario) == ["kept"]

@@ -30,11 +30,12 @@ from django.db import (
     transaction,
 )
 from django.http import HttpResponse
+from psycopg.sql import SQL
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.django import TransactionMiddleware, lock
-from coordlib.contrib.web import HEADER, VOTE_HEADER
+from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
 from coordlib.txn.resources.django import Django
@@ -781,14 +782,14 @@ def test_the_middleware_lets_the_orm_take_part(
             return str(response[VOTE_HEADER])
 
         def call(name: str) -> None:
-            with other.export_transaction(f"GET /?name={name}") as exported:
+            with other.export_transaction("GET") as exported:
                 exported.receive(Context().run(serve, name, exported.header))
 
         with contextlib.closing(other._node.component(Coordinator).agent.resources["rows"]), other:  # type: ignore[type-var]
             with pytest.raises(RuntimeError), other.transaction():
                 call("rolled-back")
                 raise RuntimeError
-            with other.transaction():
+            with other.transaction(), independent_calls():
                 call("a")
                 call("b")
                 assert heard == []
@@ -808,7 +809,7 @@ def test_a_callee_whose_writes_atomic_requests_rolls_back_votes_no(
 
         with django_test.override_settings(COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}):
             middleware = TransactionMiddleware(get_response)
-        with cluster.transaction(), cluster.export_transaction("GET /") as exported:
+        with cluster.transaction(), cluster.export_transaction("GET") as exported:
             request = django_test.RequestFactory().get("/", headers={HEADER: exported.header})
             exported.receive(Context().run(middleware, request)[VOTE_HEADER])
 
@@ -817,3 +818,62 @@ def test_a_callee_whose_writes_atomic_requests_rolls_back_votes_no(
     with pytest.raises(TransactionAborted, match="set_rollback"):
         call(lambda: add("a"))
     assert rows() == []
+
+
+# --- advisory locks ---------------------------------------------------------------------------------------
+
+ADVISORY_LOCKS = "SELECT objid FROM pg_locks WHERE locktype = 'advisory'"
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "unlock",
+    [
+        lambda cursor: cursor.execute("SELECT pg_advisory_unlock(7)"),
+        lambda cursor: cursor.execute("SELECT pg_advisory_unlock(%(key)s)", {"key": 7}),
+        lambda cursor: cursor.execute(SQL("SELECT pg_advisory_unlock({})").format(7)),
+        lambda cursor: cursor.callproc("pg_advisory_unlock", [7]),
+    ],
+    ids=["literal", "parameter", "composed", "callproc"],
+)
+def test_an_advisory_lock_around_atomic_is_kept_until_the_commit(
+    cluster: coordlib.Cluster, register: Register, unlock: Callable[[Any], object]
+) -> None:
+    register()
+    with cluster.transaction(timeout=60), connection.cursor() as cursor:
+        run("SELECT pg_advisory_lock(7)")
+        with transaction.atomic():
+            add("a")
+        unlock(cursor)
+        assert cursor.fetchone() == (True,)
+        assert run(ADVISORY_LOCKS) == [7]
+        cluster.map("m")["k"] = 1
+    assert (rows(), run(ADVISORY_LOCKS)) == (["a"], [])
+
+
+@only_postgresql
+def test_an_advisory_lock_on_another_alias_cannot_protect_a_write(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    register("locks")
+    with pytest.raises(TransactionAborted, match="advisory lock"), cluster.transaction(timeout=60):
+        run("SELECT pg_advisory_lock(7)", alias="locks")
+        add("a")
+        run("SELECT pg_advisory_unlock(7)", alias="locks")
+    assert (rows(), run(ADVISORY_LOCKS)) == ([], [])
+
+
+@only_postgresql
+@pytest.mark.parametrize("fail", [lambda: run("SELECT 1 / 0"), lambda: transaction.set_rollback(True)])
+def test_an_advisory_lock_is_freed_even_if_a_failed_transaction_cannot_unlock_it(
+    cluster: coordlib.Cluster, register: Register, fail: Callable[[], object]
+) -> None:
+    register(CONN_MAX_AGE=None)
+    with pytest.raises(django.db.Error), cluster.transaction(timeout=60):
+        run("SELECT pg_advisory_lock(7)")
+        try:
+            fail()
+        finally:
+            run("SELECT pg_advisory_unlock(7)")
+    until(lambda: not run(ADVISORY_LOCKS))

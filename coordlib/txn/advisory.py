@@ -1,0 +1,97 @@
+"""
+Session-level advisory locks, such as `pg_advisory_lock` and MariaDB's `GET_LOCK`.
+
+Applications take such a lock, write, commit and unlock. Inside a distributed transaction the real commit comes later, so the
+lock's next holder would not see the rows.
+
+Invariant: a transaction does not commit if an advisory lock can pass to its next holder while the writes that preceded its
+release are still undecided. On PostgreSQL, a branch takes the same lock at transaction level just before the application
+unlocks it, and a prepared transaction keeps that lock. Wherever that is impossible, the transaction aborts.
+
+The unlock statement runs even then, because otherwise a pooled connection would keep the lock indefinitely.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from coordlib.txn.participants import LocalParticipant, Participant
+
+__all__ = ["HELD_AT_VOTE", "RELEASED_EARLY", "AdvisoryLocks", "LockStatement"]
+
+_ADVICE: Final = "Use cluster.lock(), or take pg_advisory_xact_lock() on the connection that writes"
+RELEASED_EARLY: Final = (
+    "a session-level advisory lock was released before the transaction's writes were committed, so its next holder "
+    f"could read stale rows. {_ADVICE}"
+)
+HELD_AT_VOTE: Final = (
+    "a session-level advisory lock was still held when the transaction had to prepare, and cannot be kept until the "
+    f"outcome is known. {_ADVICE}"
+)
+
+_ACQUIRES: Final = re.compile(r'\b(?:pg_(?:try_)?advisory_lock(?:_shared)?|get_lock)"?\s*\(')
+_RELEASES: Final = re.compile(
+    r'\b(?:pg_advisory_unlock(?:_shared|_all)?|release_lock|release_all_locks)"?\s*\('
+)
+_WRITES: Final = re.compile(r"\b(?:insert|update|delete|merge|call)\b")
+_STRINGS_AND_COMMENTS: Final = re.compile(r"'(?:[^'\\]|\\.)*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
+
+
+class LockStatement(NamedTuple):
+    """A description of an SQL statement that acquires or releases session-level advisory locks."""
+
+    acquires: bool
+    releases: bool
+    writes: bool
+
+    @classmethod
+    def parse(cls, sql: Any) -> LockStatement | None:
+        """Describe `sql`, which is text, bytes or a composed statement of psycopg. Return None if it uses no such lock."""
+        text = (sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)).lower()
+        if "_lock" not in text and "_unlock" not in text:
+            return None
+        if isinstance(
+            sql, str | bytes
+        ):  # the text of a composed statement is a repr, in which all the SQL is quoted
+            text = _STRINGS_AND_COMMENTS.sub(" ", text)
+        found = cls(*(bool(pattern.search(text)) for pattern in (_ACQUIRES, _RELEASES, _WRITES)))
+        return found if found.acquires or found.releases else None
+
+
+class AdvisoryLocks:
+    """
+    The advisory locks that an application uses through an ORM during one transaction.
+
+    Attributes:
+        outside_holders: The connections outside the transaction that have requested a lock and have not released it.
+    """
+
+    def __init__(self) -> None:
+        self.outside_holders: set[object] = set()
+
+    def protect(
+        self, statement: LockStatement, connection: object, participants: Sequence[Participant]
+    ) -> bool:
+        """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
+        branches: list[Any] = [each.branch for each in participants if isinstance(each, LocalParticipant)]
+        own: Any = next((each for each in branches if getattr(each, "connection", None) is connection), None)
+        if not statement.releases:
+            if own is None:
+                self.outside_holders.add(connection)
+            else:
+                own.note_advisory_lock()
+            return True
+        self.outside_holders.discard(connection)
+        is_kept = own is not None and own.keep_advisory_locks() and not statement.acquires
+        # A branch that has written nothing ends at its vote, which is too early to protect the other participants.
+        if is_kept and (len(participants) == 1 or own.has_written()):
+            return True
+        return not statement.writes and not any(map(_may_have_written, participants))
+
+
+def _may_have_written(participant: Participant) -> bool:
+    if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "has_written"):
+        return bool(participant.branch.has_written())
+    return True
