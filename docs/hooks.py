@@ -38,6 +38,8 @@ PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.txn.resources")
 WEB_INTEGRATIONS = (
     "web.ASGIMiddleware",
     "web.WSGIMiddleware",
+    "web.independent_calls",
+    "web.outside_transaction",
     "httpx.Transport",
     "httpx.AsyncTransport",
     "requests.Adapter",
