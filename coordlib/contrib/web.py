@@ -98,7 +98,7 @@ def outside_transaction() -> Iterator[None]:
     Whatever such a request writes is committed immediately, and is not undone if the transaction aborts. It cannot see the
     transaction's writes, and has to wait if it changes the same rows, so send it before the call that writes.
 
-    Databases, maps and `cluster.service` are not affected, and neither is a new transaction that begins inside the block.
+    Databases, maps and `cluster.service` are not affected, and neither is a nested "requires_new" transaction.
     Use a plain `with` in asynchronous code too.
 
     .. versionadded:: 0.2
@@ -184,6 +184,8 @@ def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
         problem = "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
     elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         problem = "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
+    elif status == HTTPStatus.FORBIDDEN:
+        problem = "no vote. A gateway's authentication may have refused it, or a callee with coordlib 0.1 got a rewritten URL"
     elif status >= HTTPStatus.MULTIPLE_CHOICES:
         problem = "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
     else:

@@ -19,12 +19,16 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.txn.participants import LocalParticipant, Participant
 
-__all__ = ["HELD_AT_VOTE", "RELEASED_EARLY", "AdvisoryLocks", "LockStatement"]
+__all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "LockStatement"]
 
 _ADVICE: Final = "Use cluster.lock(), or take pg_advisory_xact_lock() on the connection that writes"
 RELEASED_EARLY: Final = (
     "a session-level advisory lock was released before the transaction's writes were committed, so its next holder "
     f"could read stale rows. {_ADVICE}"
+)
+HELD_OUTSIDE: Final = (
+    "an advisory lock was taken on a connection that is not part of the transaction, so it cannot be kept until the "
+    f"outcome is known. {_ADVICE}"
 )
 HELD_AT_VOTE: Final = (
     "a session-level advisory lock was still held when the transaction had to prepare, and cannot be kept until the "
@@ -35,14 +39,16 @@ _ACQUIRES: Final = re.compile(r'\b(?:pg_(?:try_)?advisory_lock(?:_shared)?|get_l
 _RELEASES: Final = re.compile(
     r'\b(?:pg_advisory_unlock(?:_shared|_all)?|release_lock|release_all_locks)"?\s*\('
 )
+_ACQUIRES_UNTIL_COMMIT: Final = re.compile(r'\bpg_(?:try_)?advisory_xact_lock(?:_shared)?"?\s*\(')
 _WRITES: Final = re.compile(r"\b(?:insert|update|delete|merge|call)\b")
 _STRINGS_AND_COMMENTS: Final = re.compile(r"'(?:[^'\\]|\\.)*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
 
 
 class LockStatement(NamedTuple):
-    """A description of an SQL statement that acquires or releases session-level advisory locks."""
+    """A description of an SQL statement that acquires or releases advisory locks."""
 
-    acquires: bool
+    acquires: bool  # at session level
+    acquires_until_commit: bool
     releases: bool
     writes: bool
 
@@ -56,8 +62,8 @@ class LockStatement(NamedTuple):
             sql, str | bytes
         ):  # the text of a composed statement is a repr, in which all the SQL is quoted
             text = _STRINGS_AND_COMMENTS.sub(" ", text)
-        found = cls(*(bool(pattern.search(text)) for pattern in (_ACQUIRES, _RELEASES, _WRITES)))
-        return found if found.acquires or found.releases else None
+        uses = [bool(pattern.search(text)) for pattern in (_ACQUIRES, _ACQUIRES_UNTIL_COMMIT, _RELEASES)]
+        return cls._make([*uses, bool(_WRITES.search(text))]) if any(uses) else None
 
 
 class AdvisoryLocks:
@@ -65,7 +71,7 @@ class AdvisoryLocks:
     The advisory locks that an application uses through an ORM during one transaction.
 
     Attributes:
-        outside_holders: The connections outside the transaction that have requested a lock and have not released it.
+        outside_holders: The connections outside the transaction that have requested a lock and have not unlocked it.
     """
 
     def __init__(self) -> None:
@@ -80,7 +86,7 @@ class AdvisoryLocks:
         if not statement.releases:
             if own is None:
                 self.outside_holders.add(connection)
-            else:
+            elif statement.acquires:
                 own.note_advisory_lock()
             return True
         self.outside_holders.discard(connection)

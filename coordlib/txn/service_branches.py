@@ -32,7 +32,7 @@ from typing import Any, Final
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.ops.request import Do, OpGen, StepResult, Together
-from coordlib.txn.advisory import HELD_AT_VOTE
+from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName
@@ -381,7 +381,7 @@ class ServiceBranches:
         if failed is None and (why := branch.calls.explain_missed_write(own)):
             failed = BranchFailed(why)
         if failed is None and prepared and branch.advisory_locks.outside_holders:
-            failed = BranchFailed(HELD_AT_VOTE)
+            failed = BranchFailed(HELD_OUTSIDE)
         locks = [] if branch.locks is None else branch.locks.held()
         if failed is None and prepared and locks:
             branch.has_pins = True

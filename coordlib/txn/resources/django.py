@@ -40,6 +40,7 @@ from coordlib.txn.resources.orm import (
 from asgiref.sync import sync_to_async
 from django import conf, db
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
 
 __all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release"]
 
@@ -147,6 +148,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         self.find_transaction, self.is_in_any_transaction = find_transaction, is_in_any_transaction
         django_internals.replace_lookup(_look_up)
         django_internals.wrap_views(_watch_request)
+        connection_created.connect(_watch_connection)
 
     def close(self) -> None:
         """Close the resource's own connections, and stop enlisting the ORM in transactions."""
@@ -580,8 +582,7 @@ def _guard(connection: Connection, sql: object) -> None:
         raise UsageError(
             "this connection is not that of the current transaction: look it up again in django.db.connections"
         )
-    if (statement := LockStatement.parse(sql)) and not connection.is_in_test_case:
-        report_lock_statement(statement, connection.wrapper, [each.find_transaction for each in _attached])
+    _watch_locks(connection, sql)
     if connection.owner is not None:
         return
     alias = connection.wrapper.alias
@@ -593,6 +594,17 @@ def _guard(connection: Connection, sql: object) -> None:
                 "statement would commit independently: use only the one that the setting COORDLIB_HANDLE names"
             )
         connection.has_changes = True
+
+
+def _watch_locks(connection: Connection, sql: object) -> None:
+    if (statement := LockStatement.parse(sql)) and not connection.is_in_test_case:
+        report_lock_statement(statement, connection.wrapper, [each.find_transaction for each in _attached])
+
+
+def _watch_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
+    """Watch for advisory locks on a connection that bypasses the lookup, such as the result of `connection.copy()`."""
+    watched = Connection.of(connection)
+    watched.guard = watched.guard or _watch_locks
 
 
 def _watch_request(view: View, atomic_aliases: list[str]) -> View:

@@ -238,6 +238,8 @@ class OrmBranch(Generic[R]):
         elif branch is not None:
             branch.abandon()  # this closes the connection of a branch that has not ended
             is_usable = branch.is_connected
+        if ending is Ending.ROLLED_BACK and self.is_callee and self._has_used_advisory_locks:
+            is_usable = False  # the unlock may have been left to an on-commit hook, which will never run
         with cleaning_up(self.resource.name):
             self._give_back(ending, is_usable=is_usable)
 

@@ -14,6 +14,7 @@ import coordlib
 from coordlib.errors import TransactionAborted
 from coordlib.txn.advisory import LockStatement
 from coordlib.txn.resources.sqlalchemy import SQLAlchemy
+from tests.programs import until
 from tests.unit.txn.databases import INSERT, Either, Maria, Postgres, sql
 from tests.unit.txn.test_sqlalchemy import Order
 
@@ -51,7 +52,7 @@ def callee(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
 @contextmanager
 def refused(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
     with (
-        pytest.raises(TransactionAborted, match="session-level advisory lock"),
+        pytest.raises(TransactionAborted, match="advisory lock"),
         cluster.transaction(timeout=60),
         callee(cluster) as tx,
     ):
@@ -124,13 +125,26 @@ def test_a_lock_on_another_engine_cannot_protect_a_write(
 def test_a_callee_cannot_hold_a_lock_beyond_its_response(
     cluster: coordlib.Cluster, postgres: Postgres
 ) -> None:
-    orders, (lock, unlock) = register(cluster, postgres), statements(postgres)
+    orders, (lock, _) = register(cluster, postgres), statements(postgres)
     with orders.engine.connect() as connection:
         with refused(cluster) as tx:
             tx.enlist(orders, using=connection).execute(text(lock))
             connection.exec_driver_sql(INSERT, ("a",))
-        assert connection.scalar(text(unlock))
+        until(lambda: not is_locked(postgres))
     assert postgres.rows() == []
+
+
+def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    orders, lock = register(cluster, postgres), text("SELECT pg_advisory_xact_lock(7)")
+    with refused(cluster) as tx, orders.engine.connect() as other:
+        other.execute(lock)
+        tx.enlist(orders).add(Order(name="a"))
+    with cluster.transaction(timeout=60), callee(cluster) as tx:
+        tx.enlist(orders).execute(lock)
+        tx.enlist(orders).add(Order(name="b"))
+    assert postgres.rows() == ["b"]
 
 
 def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.Cluster, db: Either) -> None:
@@ -147,7 +161,6 @@ def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.
 @pytest.mark.parametrize(
     "statement",
     [
-        "SELECT pg_advisory_xact_lock(1)",
         "SELECT release_lock FROM door",
         "SELECT 'pg_advisory_unlock(1)' /* RELEASE_LOCK(1) */ -- GET_LOCK(1)",
     ],

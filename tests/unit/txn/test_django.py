@@ -852,15 +852,23 @@ def test_an_advisory_lock_around_atomic_is_kept_until_the_commit(
 
 
 @only_postgresql
-def test_an_advisory_lock_on_another_alias_cannot_protect_a_write(
-    cluster: coordlib.Cluster, register: Register
+@pytest.mark.parametrize(
+    "connect", [lambda: connections["locks"], lambda: connection.copy()], ids=["alias", "copy"]
+)
+def test_an_advisory_lock_on_another_connection_cannot_protect_a_write(
+    cluster: coordlib.Cluster, register: Register, connect: Callable[[], Any]
 ) -> None:
     register()
     register("locks")
-    with pytest.raises(TransactionAborted, match="advisory lock"), cluster.transaction(timeout=60):
-        run("SELECT pg_advisory_lock(7)", alias="locks")
+    with (
+        contextlib.closing(connect()) as other,
+        pytest.raises(TransactionAborted, match="advisory lock"),
+        cluster.transaction(timeout=60),
+        other.cursor() as cursor,
+    ):
+        cursor.execute("SELECT pg_advisory_lock(7)")
         add("a")
-        run("SELECT pg_advisory_unlock(7)", alias="locks")
+        cursor.execute("SELECT pg_advisory_unlock(7)")
     assert (rows(), run(ADVISORY_LOCKS)) == ([], [])
 
 
