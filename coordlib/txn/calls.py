@@ -1,12 +1,11 @@
 """
 Detecting calls that may have missed each other's writes.
 
-Each HTTP call runs in a database transaction of its own, and its writes remain invisible until the decision. A call that
-depends on them would get a wrong answer without any error, and its caller cannot know whether it does.
+Each HTTP call and each hosted service works in a database transaction of its own, whose writes remain invisible until the
+decision. A call that depends on them would get a wrong answer without any error, and its caller cannot know whether it does.
 
 Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later went to
-the same HTTP service or used the same database. Calls that the application has declared independent are exempt. So are two
-branches that were both reached through `cluster.service` alone.
+the same HTTP service or used the same database. Calls that the application has declared independent are exempt.
 
 Each process checks only the calls that it has made. A vote reports the databases that were used anywhere beneath it, so
 two calls in different processes are compared by the closest caller that they have in common.
@@ -22,15 +21,19 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
-from coordlib.txn.service import DatabaseAccess, RemoteParticipant
+from coordlib.txn.exports import LISTENERS
+from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.service import RemoteParticipant
 
 __all__ = ["REMEDIES", "CallHistory", "independent_calls"]
 
 REMEDIES: Final = (
-    "Call one endpoint that does both steps, or use cluster.service, whose calls share a database transaction. If the first "
-    "request is only a lookup, send it in `with outside_transaction():`. If neither call depends on the other, make both in "
+    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. If the first "
+    "is only an HTTP lookup, send it in `with outside_transaction():`. If neither call depends on the other, make both in "
     "one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
 )
+
+_Voter = LocalParticipant | RemoteParticipant
 
 _declaration: ContextVar[object] = ContextVar("coordlib_independent_calls", default=None)
 
@@ -49,8 +52,8 @@ def independent_calls() -> Iterator[None]:
     They still commit or abort with the transaction. coordlib cannot verify the declaration: if each call picks the next free
     seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
 
-    The declaration does not cover calls before or after the block. In a callee, it also means that the calls are independent
-    of the handler's own database work. Use a plain `with` in asynchronous code too.
+    The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. In a callee, it also means
+    that the calls are independent of the handler's own database work. Use a plain `with` in asynchronous code too.
 
     .. versionadded:: 0.2
     """
@@ -93,16 +96,17 @@ class CallHistory:
     def note_answered(self, callee: RemoteParticipant) -> None:
         self._calls[callee].answered_at = next(self._events)
 
-    def accesses(self) -> set[DatabaseAccess]:
-        """Return the database accesses that the callees have reported in their votes."""
-        return {access for callee in self._calls.copy() for access in callee.accesses}
+    def databases_read(self, own: Collection[LocalParticipant]) -> tuple[str, ...]:
+        """Return the databases that the callees and this process's `own` branches have used without writing to them."""
+        voters: list[_Voter] = [*self._calls, *own]
+        return tuple(sorted({name for voter in voters for name in voter.databases_read}))
 
-    def explain_missed_write(self, own: Collection[DatabaseAccess] = ()) -> str:
+    def explain_missed_write(self, own: Collection[LocalParticipant] = ()) -> str:
         """
         Return an error message if the votes so far show that a call cannot see a write that it may need, or "" otherwise.
 
         Args:
-            own: The accesses of this process, if it is serving a call itself.
+            own: The branches of this process, if it is serving a call itself. They must have voted.
         """
         calls = self._calls.copy().values()  # other threads may be making calls
         for writer, call in itertools.product([each for each in calls if each.callee.prepared], calls):
@@ -110,25 +114,29 @@ class CallHistory:
                 continue
             if call.service and call.service == writer.service:
                 return _explain(call.callee.label, writer.callee.label, f"the service {call.service}")
-            if database := _shared_database(writer.callee.accesses, call.callee.accesses):
+            if database := _shared_database(writer.callee, call.callee):
                 return _explain(call.callee.label, writer.callee.label, database)
-        for callee in (call.callee for call in calls if call.declaration is None):
-            if database := _shared_database(own, callee.accesses):
+        for branch, callee in itertools.product(
+            own, [call.callee for call in calls if call.declaration is None]
+        ):
+            if database := _shared_database(branch, callee):
                 return _explain(callee.label, "its caller", database)
-            if database := _shared_database(callee.accesses, own):
+            if database := _shared_database(callee, branch):
                 return _explain("the handler", callee.label, database)
         return ""
 
 
-def _shared_database(writer: Collection[DatabaseAccess], reader: Collection[DatabaseAccess]) -> str:
-    for write, read in itertools.product(sorted(writer), reader):
-        if write.is_write and write.database == read.database and (write.is_over_http or read.is_over_http):
-            return f"the database {write.database!r}"
-    return ""
+def _written_by(voter: _Voter) -> set[str]:
+    return {resource for resource, _, _ in voter.prepared} - {LISTENERS.name}
+
+
+def _shared_database(writer: _Voter, reader: _Voter) -> str:
+    shared = _written_by(writer) & _written_by(reader).union(reader.databases_read)
+    return f"the database {min(shared)!r}" if shared else ""
 
 
 def _explain(reader: str, writer: str, place: str) -> str:
     return (
-        f"{reader} cannot see what {writer} has done in {place}, because each HTTP call is a separate database "
+        f"{reader} cannot see what {writer} has done in {place}, because each has its own database "
         f"transaction that commits only at the end. {REMEDIES}"
     )

@@ -34,7 +34,7 @@ from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import FinishResult, PrepareResult
-from coordlib.txn.service import DatabaseAccess, RemoteParticipant, ServiceReply
+from coordlib.txn.service import RemoteParticipant, ServiceReply
 from coordlib.wire.cose import MACKey
 from coordlib.wire.messages import RequestKind
 
@@ -70,8 +70,8 @@ class CalleeVote(NamedTuple):
     """
     The vote that a called application returns with its response.
 
-    `status` and `payload` are the same as in a service's reply to PREPARE. `session` and `execution` identify the process and
-    the branch to which the caller must send the outcome. `databases_read` names the databases that were used without a write.
+    `status`, `payload` and `databases_read` are the same as in a service's reply to PREPARE. `session` and `execution`
+    identify the process and the branch to which the caller must send the outcome.
     """
 
     status: int
@@ -151,12 +151,8 @@ class Callee(RemoteParticipant):
         """Record the vote that arrived with the callee's response, and return it as a `PrepareResult`."""
         self.target, self._call = vote.session, self._call._replace(branch_number=vote.execution)
         self._was_asked_to_prepare = True
-        self.vote = super().read_vote(Success(ServiceReply(vote.status, vote.payload).encode()))
-        written = {resource for resource, _, _ in self.prepared} - {LISTENERS.name}
-        self.accesses = [
-            DatabaseAccess(name, name in written, is_over_http=True)
-            for name in written.union(vote.databases_read)
-        ]
+        reply = ServiceReply(vote.status, vote.payload, vote.databases_read)
+        self.vote = super().read_vote(Success(reply.encode()))
         return self.vote
 
     def prepare(self, deadline_ms: int) -> Do:

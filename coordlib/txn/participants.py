@@ -187,6 +187,11 @@ class LocalParticipant:
     def label(self) -> str:
         return f"resource {self.branch.resource.name!r}"
 
+    @property
+    def databases_read(self) -> Sequence[str]:
+        """The name of the branch's resource if it has voted without preparing. See `coordlib.txn.calls`."""
+        return () if self.prepared else (self.branch.resource.name,)
+
     def prepare(self, deadline_ms: int) -> Do:
         self._was_asked_to_prepare = True
         return self._do("prepare")

@@ -20,7 +20,7 @@ initiator counts from 0, whereas a participant that calls a service picks a rand
 A repeated message has the same `seq`, so the service sends the same reply instead of running it again.
 In a transaction, CONFLICT replaces RAISED and NO if the transaction may succeed when it runs again.
 
-If the `operation` of a PREPARE is `REPORT_ACCESSES`, the reply may have a fourth item, a list of `DatabaseAccess`.
+If the `operation` of a PREPARE is `REPORT_DATABASES`, the reply may have a fourth item, `ServiceReply.databases_read`.
 Version 0.1 neither asks for that item nor sends it.
 """
 
@@ -40,8 +40,7 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "EXECUTION_MIN",
-    "REPORT_ACCESSES",
-    "DatabaseAccess",
+    "REPORT_DATABASES",
     "ErrorReport",
     "RemoteParticipant",
     "ServiceCall",
@@ -56,7 +55,7 @@ __all__ = [
 
 FORMAT: Final = 1
 EXECUTION_MIN: Final = 1 << 8
-REPORT_ACCESSES: Final = "accesses"
+REPORT_DATABASES: Final = "databases"
 _TEXT_MAX: Final = 255
 _INT_MAX: Final = 1 << 62
 _ERROR_SIZE_MAX: Final = 4000
@@ -115,22 +114,15 @@ class ServiceCall(NamedTuple):
         return encode((FORMAT, *self))
 
 
-class DatabaseAccess(NamedTuple):
-    """A record that a call has used a database, either directly or through further calls. See `coordlib.txn.calls`."""
-
-    database: str  # the name of the resource
-    is_write: bool
-    is_over_http: bool  # the chain of calls includes an exported one
-
-
 class ServiceReply(NamedTuple):
     status: int
     payload: Any = None
-    accesses: Sequence[DatabaseAccess] = ()  # only with VOTED and READ_ONLY
+    # With VOTED and READ_ONLY: the resources that the service and its own callees have used without writing to them.
+    databases_read: Sequence[str] = ()
 
     def encode(self) -> bytes:
         items = (FORMAT, self.status, self.payload)
-        return encode((*items, [list(access) for access in self.accesses]) if self.accesses else items)
+        return encode((*items, self.databases_read) if self.databases_read else items)
 
 
 class ErrorReport(NamedTuple):
@@ -194,10 +186,10 @@ def decode_service_reply(body: bytes) -> ServiceReply:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
     status, payload, *more = _decode(body, (3, 4), "reply of a service")
-    if status not in tuple(Status):
+    names = more[0] if more else []
+    if status not in tuple(Status) or type(names) is not list or not all(type(name) is str for name in names):
         raise RemoteProtocolError("malformed reply of a service")
-    accesses = _rows(more[0], str, bool, bool) if more else ()
-    return ServiceReply(status, payload, tuple(DatabaseAccess(*row) for row in accesses))
+    return ServiceReply(status, payload, tuple(names))
 
 
 def decode_error_report(reply: ServiceReply) -> ErrorReport:
@@ -250,7 +242,7 @@ class RemoteParticipant:
         self.label = f"service {service!r}"  # for errors
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
-        self.accesses: Sequence[DatabaseAccess] = ()  # known once it has voted
+        self.databases_read: Sequence[str] = ()  # known once it has voted
         self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
         self._seq = 0
@@ -290,7 +282,7 @@ class RemoteParticipant:
     def prepare(self, deadline_ms: int) -> Request | Do:
         self._was_asked_to_prepare = True
         self._seq += 1
-        return self._step(Verb.PREPARE, deadline_ms, REPORT_ACCESSES)
+        return self._step(Verb.PREPARE, deadline_ms, REPORT_DATABASES)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.PREPARE)
@@ -307,7 +299,7 @@ class RemoteParticipant:
     def _read_vote(self, outcome: StepResult, verb: Verb) -> PrepareResult:
         try:
             reply = self._reply(outcome)
-            self.accesses = reply.accesses
+            self.databases_read = reply.databases_read
             if reply.status == Status.VOTED:
                 rows = _rows(reply.payload, str, str, bytes)
                 self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)

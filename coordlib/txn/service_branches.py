@@ -41,8 +41,7 @@ from coordlib.txn.participants import LocalParticipant, Participant, check_can_p
 from coordlib.txn.recovery import Recovery, heuristic_gen, is_listening_gen, outcome_gen, pending_gen
 from coordlib.txn.service import (
     EXECUTION_MIN,
-    REPORT_ACCESSES,
-    DatabaseAccess,
+    REPORT_DATABASES,
     ErrorReport,
     ServiceCall,
     ServiceReply,
@@ -125,14 +124,6 @@ class ServiceBranch(Work):
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
         check_can_prepare(branch.resource)
         self.participants.append(LocalParticipant(branch, self.node))
-
-    def own_accesses(self) -> set[DatabaseAccess]:
-        """Return the databases that this process has used. Which of them it wrote to is known only after they have voted."""
-        return {
-            DatabaseAccess(each.branch.resource.name, bool(each.prepared), is_over_http=not self.service)
-            for each in self.participants
-            if isinstance(each, LocalParticipant) and each.branch.resource is not LISTENERS
-        }
 
 
 @dataclass(slots=True)
@@ -224,8 +215,8 @@ class ServiceBranches:
                 reply = yield from self._one_phase_gen(branch)
             else:
                 reply = yield from self._finish_gen(branch, call.verb == Verb.COMMIT)
-            if reply.accesses and call.operation != REPORT_ACCESSES:
-                reply = reply._replace(accesses=())
+            if reply.databases_read and call.operation != REPORT_DATABASES:
+                reply = reply._replace(databases_read=())
             if call.verb in (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P):
                 with self._lock:
                     branch.seq = call.seq
@@ -376,8 +367,8 @@ class ServiceBranches:
         votes = [voter.read_vote(outcome) for voter, outcome in zip(voters, outcomes, strict=True)]
         failed = next((vote.error for vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]
-        own = branch.own_accesses()
-        accesses = tuple(sorted(own | branch.calls.accesses()))
+        own = [voter for voter in voters if isinstance(voter, LocalParticipant)]
+        read = branch.calls.databases_read(own)
         if failed is None and (why := branch.calls.explain_missed_write(own)):
             failed = BranchFailed(why)
         if failed is None and prepared and branch.advisory_locks.outside_holders:
@@ -393,11 +384,11 @@ class ServiceBranches:
             return self._end(branch, False, self._vote_no(failed))
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
-            return self._end(branch, True, ServiceReply(Status.READ_ONLY, None, accesses))
+            return self._end(branch, True, ServiceReply(Status.READ_ONLY, None, read))
         with self._lock:
             branch.state = BranchState.PREPARED
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
-        return ServiceReply(Status.VOTED, [list(key) for key in prepared], accesses)
+        return ServiceReply(Status.VOTED, [list(key) for key in prepared], read)
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:

@@ -293,9 +293,7 @@ class _Request:
         self.vote = self._seal(vote)
 
     def _seal(self, reply: ServiceReply) -> str:
-        read = (
-            [] if self._is_legacy else sorted({each.database for each in reply.accesses if not each.is_write})
-        )
+        read = () if self._is_legacy else reply.databases_read
         vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, read)
         return seal(self.node.component(_Keys).all, vote, self.header)
 

@@ -172,6 +172,21 @@ def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_ne
     assert sorted(store.rows) == ["after a lookup", "independent"]
 
 
+def test_two_hosted_services_cannot_share_a_database_that_one_has_written(
+    cluster: coordlib.Cluster, store: Store
+) -> None:
+    for name in ("orders", "billing"):
+        cluster.participant(name)(
+            service_of(add=lambda *rows: cluster.current_transaction().enlist(store).extend(rows))
+        )
+    cluster.host_services()
+    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG):
+        cluster.service("orders").add("missed")
+        cluster.service("billing").add()
+    until(lambda: not store.held)
+    assert store.rows == []
+
+
 @pytest.mark.parametrize(("outer", "inner"), [(["row"], []), ([], ["row"])])
 def test_a_callee_cannot_share_a_database_with_its_own_callee(
     cluster: coordlib.Cluster, store: Store, outer: list[str], inner: list[str]

@@ -853,7 +853,7 @@ def test_an_advisory_lock_around_atomic_is_kept_until_the_commit(
 
 @only_postgresql
 @pytest.mark.parametrize(
-    "connect", [lambda: connections["locks"], lambda: connection.copy()], ids=["alias", "copy"]
+    "connect", [lambda: connections["locks"], lambda: connections["default"].copy()], ids=["alias", "copy"]
 )
 def test_an_advisory_lock_on_another_connection_cannot_protect_a_write(
     cluster: coordlib.Cluster, register: Register, connect: Callable[[], Any]
