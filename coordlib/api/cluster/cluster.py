@@ -147,7 +147,8 @@ class Cluster(ClusterBase):
         Release all locks, and stop the cluster object.
 
         Hosted services first finish their calls and transactions in progress, while new ones go to other processes. The
-        last cluster object on a host also waits until the host's member has handed over its leadership and stopped.
+        last cluster object on a host also waits until the host's member has handed over its leadership, finished
+        relaying other processes' calls to services, and stopped.
 
         It is safe to call this method more than once, and you should call it again if it is interrupted. A signal
         handler may call it at any time, even while the cluster is starting.
@@ -155,7 +156,7 @@ class Cluster(ClusterBase):
         Args:
             timeout: The number of seconds to wait for the services to finish and the session to close, or None for no
                 limit. The cluster object then stops regardless. By default the services get 25 seconds and the session
-                gets 5. If the member or the node thread hangs, closing can take up to 13 seconds longer.
+                gets 5. Stopping the member can take up to 11 seconds longer, or 19 if it or the node thread hangs.
 
         Raises:
             ConfigError: `timeout` is not a valid number of seconds. Nothing was closed.

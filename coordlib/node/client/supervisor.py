@@ -29,8 +29,8 @@ How long start-up waits for this host's member after the client has opened a ses
 The member may still fail or be refused during this time.
 """
 
-END_SECONDS: Final = 8.0
-"""How long closing waits for the member to stop."""
+END_SECONDS: Final = 14.0
+"""How long closing waits for the member to stop. This must exceed the member's own `STOP_SECONDS`."""
 
 
 class SupervisingClient(Protocol):

@@ -13,6 +13,14 @@ forward the call only to their own clients, so it cannot loop. A call is retried
 definitely not delivered. A call that may have been delivered is never resent, because only the caller can judge whether
 that is safe.
 
+A member *drains* before it stops. It reports new calls as undelivered, so that they take another route, and waits for the
+answers to those that it has forwarded. That alone would lose the messages that are in transit when its connections close, so
+it also sends each possible caller a *stop notice*: a call to session 0, which no application has. The receiver stops using
+this member for calls, and answers "unreachable". Connections preserve order, so the answer proves that the receiver has all
+earlier replies, and that none of its calls is in transit. Every later reply is followed by another notice. Version 0.1.0
+answers a notice in the same way, but continues to try the member, so it can still lose a call that it sends at the
+last moment.
+
 Invariant: an application receives a call at most once, and only for its current session. Invariant: a call fails as
 "unreachable" only if no application has received it or ever will. A lost connection does not prove that, since the call
 may still arrive.
@@ -21,6 +29,7 @@ may still arrive.
 from __future__ import annotations
 
 import heapq
+import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
@@ -48,6 +57,10 @@ BUDGET_MS_MAX: Final = 3_600_000
 SERVING_EVERY_MS: Final = 5000
 """The interval at which `Serving` is resent, in case a message was lost."""
 
+NOTICE_MS: Final = 2000
+"""How long a draining member waits for the answer to a stop notice. The receiver may be paused or cut off."""
+
+_NO_SESSION: Final = 0  # the target of a stop notice
 _STALE_MAX: Final = 64
 
 
@@ -119,11 +132,15 @@ class _Numbered:
         self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), including finished calls
         # The highest call_id from each source. Lower ids are duplicates.
         self._newest_from: dict[Source, int] = {}
+        self._stopping: set[Source] = set()  # the members that have sent a stop notice
         self.counters = dict.fromkeys(("calls_overloaded", "calls_repeated", "replies_unknown"), 0)
 
     @property
     def sizes(self) -> dict[str, int]:
         return {name: len(table) for name, table in self._tables.items()}
+
+    def _usable_members(self) -> list[str]:
+        return [name for name in self._node.reachable_members() if name not in self._stopping]
 
     def _is_new(self, source: Source, call_id: int) -> bool:
         if call_id <= self._newest_from.get(source, 0):
@@ -168,7 +185,11 @@ class CallRouter(_Numbered):
     ) -> None:
         super().__init__(node, out, random_bytes, pending_max)
         self._forwards: dict[int, _Forward] = {}
+        self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
         self._tables["forwards"] = self._forwards
+        self._callers: dict[Source, None] = {}  # the clients that may send calls
+        self._to_notify: dict[Source, None] = {}
+        self._drain_deadline_ms: int | None = None  # set once this member is stopping
         self._route_to: dict[int, Source] = {}  # session -> the route of its client
         self._session_at: dict[Source, int] = {}  # the reverse
         self.counters["calls_forwarded"] = 0
@@ -206,14 +227,20 @@ class CallRouter(_Numbered):
     def _called(self, source: Source, call: RoutedCall, now: int) -> None:
         if not self._is_new(source, call.call_id):
             return
+        if call.target == _NO_SESSION:
+            if isinstance(source, str):
+                self._stopping.add(source)
+            # Bypass `_reply`, or two draining members would exchange notices endlessly.
+            self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            return
         known = self._route_to.get(call.target)
         routes: list[Source] = [] if known is None else [known]
         if isinstance(source, bytes) and source != known:  # a call from a member is only forwarded to clients
-            routes += self._node.reachable_members()
+            routes += self._usable_members()
         routes = [route for route in routes if route != source and self._node.can_reach(route)]
         if routes and len(self._forwards) >= self._pending_max:
             why = f"this member is already forwarding {self._pending_max} calls"
-            self._out.send_to(source, self._refusal(call.call_id, why))
+            self._reply(source, self._refusal(call.call_id, why))
         else:
             self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
 
@@ -221,19 +248,27 @@ class CallRouter(_Numbered):
         self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
     ) -> None:
         """
-        Forward a call on the first of `routes`, or report the callee as unreachable if there are none.
+        Forward a call on the first of `routes`, or report it as undelivered if there are none or this member is draining.
 
         The remaining routes are tried later only if the call was definitely not delivered.
         """
-        if not routes:
-            self._out.send_to(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+        routes = [route for route in routes if route not in self._stopping and self._node.can_reach(route)]
+        if not routes or self._drain_deadline_ms is not None:
+            self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
             return
         id = self._number(deadline_ms)
         self._forwards[id] = _Forward(asker, call.call_id, routes[0], call, deadline_ms, routes[1:])
         self.counters["calls_forwarded"] += 1
         self._out.send_to(routes[0], call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
 
+    def _reply(self, asker: Source, reply: RoutedReply) -> None:
+        self._out.send_to(asker, reply)
+        self._notify_if_draining(asker)
+
     def _replied(self, source: Source, reply: RoutedReply, now: int) -> None:
+        if self._notices.get(reply.call_id) == source:
+            del self._notices[reply.call_id]
+            return
         forward = self._forwards.get(reply.call_id)
         if forward is None or forward.via != source:
             # The call has finished, or belongs to an earlier run of this process.
@@ -243,7 +278,7 @@ class CallRouter(_Numbered):
         if reply.status == CallStatus.UNREACHABLE:
             self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.routes_left, now)
         else:
-            self._out.send_to(forward.asker, reply._replace(call_id=forward.asked_id))
+            self._reply(forward.asker, reply._replace(call_id=forward.asked_id))
 
     def not_sent(self, source: Source, call_id: int, now: int) -> None:
         """Treat a call as undelivered, because it was dropped before it could be sent to `source`."""
@@ -254,19 +289,73 @@ class CallRouter(_Numbered):
         for id in [id for id, forward in self._forwards.items() if forward.via == source]:
             forward = self._forwards.pop(id)
             if self._node.can_reach(forward.asker):
-                self._out.send_to(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+                self._reply(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+        for id in [id for id, receiver in self._notices.items() if receiver == source]:
+            del self._notices[id]
 
     def source_gone(self, source: Source) -> None:
         """Discard the routes and calls of a peer that has disconnected permanently or has restarted."""
         self.link_down(source)
         self._learn_route(source, 0)
         self._newest_from.pop(source, None)
+        self._callers.pop(source, None)
+        self._stopping.discard(source)
         for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
             del self._forwards[id]
 
     def tick(self, now: int) -> None:
         for id in self._take_overdue(now):
             self._forwards.pop(id, None)  # the asker has the same deadline
+            self._notices.pop(id, None)
+        if self._drain_deadline_ms is not None:
+            self._drain(self._drain_deadline_ms, now)
+
+    # -- draining ------------------------------------------------------------------------------------------
+
+    def add_caller(self, route: bytes) -> None:
+        """Record that the client at `route` may send calls, so that it is notified before this member stops."""
+        if route not in self._callers:
+            self._callers[route] = None
+            self._notify_if_draining(route)
+
+    def begin_drain(self, now: int, deadline_ms: int) -> None:
+        """Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress."""
+        self._drain_deadline_ms = deadline_ms
+        self._tables["notices"] = self._notices
+        if self._route_to or self.counters["calls_forwarded"]:  # otherwise there are no services to call
+            self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
+        self._drain(deadline_ms, now)
+
+    @property
+    def is_draining(self) -> bool:
+        """True if this member is stopping, but would lose a call or its answer if it stopped now."""
+        return self._drain_deadline_ms is not None and bool(
+            self._forwards or self._to_notify or self._notices
+        )
+
+    def _notify_if_draining(self, source: Source) -> None:
+        if self._drain_deadline_ms is not None:
+            self._to_notify[source] = None
+            self.timer.no_later_than(0)
+
+    def _drain(self, deadline_ms: int, now: int) -> None:
+        """Send the stop notices that are due, or give up on the remaining calls if the deadline has passed."""
+        receivers, self._to_notify = self._to_notify, {}
+        if now < deadline_ms:
+            self.timer.no_later_than(deadline_ms)
+            for receiver in filter(self._node.can_reach, receivers):
+                id = self._number(now + NOTICE_MS)
+                self._notices[id] = receiver
+                self._out.send_to(receiver, RoutedCall(id, _NO_SESSION, 0, NOTICE_MS, b""))
+            return
+        if self._forwards:
+            text = (
+                f"this member is stopping although {len(self._forwards)} calls to services that it relays are still "
+                "running. Those that are not part of a transaction will raise CallLost"
+            )
+            self._out.log(logging.WARNING, "calls.not-drained", text)
+        self._forwards.clear()
+        self._notices.clear()
 
 
 class Calls(_Numbered):
@@ -314,7 +403,7 @@ class Calls(_Numbered):
             id = self._begin(pending, "")
             self._deliver("", id, self.session, pending.deadline_ms - now, call.body, now)
             return
-        for route in self._node.reachable_members():
+        for route in self._usable_members():
             if route not in tried:
                 id = self._begin(pending, route)
                 budget_ms = max(1, pending.deadline_ms - now)
@@ -324,7 +413,7 @@ class Calls(_Numbered):
             call,
             "no member knows a route to it. Its process has ended, or has a new session"
             if tried
-            else "this node knows no route to it, and is connected to no member",
+            else "this node knows no route to it, and is connected to no member that relays calls",
         )
 
     def _begin(self, pending: _Pending, route: Source) -> int:
@@ -380,6 +469,8 @@ class Calls(_Numbered):
         call_id, target, caller, budget_ms, body = message
         if not self._is_new(member, call_id):
             return
+        if target == _NO_SESSION:
+            self._stopping.add(member)
         if target and target == self.session and self.is_serving:
             self._deliver(member, call_id, caller, min(budget_ms, BUDGET_MS_MAX), body, now)
         else:
@@ -424,6 +515,9 @@ class Calls(_Numbered):
 
     def link_up(self, name: str) -> None:
         """Notify a newly connected member if this client's application accepts calls."""
+        # The member may have restarted. `source_gone` is not enough, because queued messages can arrive after it.
+        self._stopping.discard(name)
+        self._newest_from.pop(name, None)
         if self.is_serving and self.session:
             self._out.send(name, Serving(self.session))
 
@@ -432,6 +526,7 @@ class Calls(_Numbered):
         for id in [id for id, pending in self._pending.items() if pending.via == member]:
             self._lost(self._pending.pop(id).call)
         self._newest_from.pop(member, None)
+        self._stopping.discard(member)
         for number in [number for number, inbound in self._inbound.items() if inbound.source == member]:
             del self._inbound[number]
 

@@ -139,21 +139,18 @@ class EtcdKernel(MemberKernel):
     def _reconfigure(self, now: int) -> None:
         """Do nothing, because members that use etcd do not vote and so have no Raft configuration."""
 
-    def begin_close(self, now: int, deadline_ms: int) -> None:
-        self.gossip.seal()
-        super().begin_close(now, deadline_ms)
-
-    def has_left(self, now: int) -> bool:
+    def _try_to_leave(self, *, is_overdue: bool) -> bool:
         """
         Return True once this closing member can stop, or its deadline for closing has passed.
 
         Before it stops, the member waits until etcd or the leader has its changes to eventual maps. A copy on another
         follower is not enough, because that follower may be closing too.
         """
-        self._are_maps_kept |= self._is_closing and self.gossip.is_kept_by(self.log.leader)
-        if now >= self._close_deadline:
+        self.gossip.seal()
+        self._are_maps_kept |= self.gossip.is_kept_by(self.log.leader)
+        if is_overdue:
             if not self._are_maps_kept:
                 text = "this member stops before etcd has its latest changes of eventual maps: unflushed writes may be lost"
                 self.out.log(logging.ERROR, "eventual.not-saved", text)
             return True
-        return self._are_maps_kept and super().has_left(now) and self.log.leave()
+        return self._are_maps_kept and not self._hand_over() and self.log.leave()

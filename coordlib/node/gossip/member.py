@@ -91,8 +91,9 @@ class MemberGossip(Gossip):
 
     def seal(self) -> None:
         """Prepare a diskless member for shutdown: stop accepting changes, and send the remaining ones to its peers."""
-        if not self._is_sealed:
-            self._acknowledged.clear()  # the others must acknowledge again, because they may have crashed since
+        if self._is_sealed:
+            return
+        self._acknowledged.clear()  # the others must acknowledge again, because they may have crashed since
         self._is_sealed = True
         self.reschedule()
         self._mark_all_due()

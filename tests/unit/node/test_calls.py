@@ -523,6 +523,52 @@ def test_an_invalid_answer_is_refused() -> None:
         check_answer(7, b"")
 
 
+def draining_router() -> tuple[Router, RoutedCall]:
+    """Return a router that has 5 seconds to drain, and the call that it has forwarded from ANOTHER to ROUTE."""
+    router = Router()
+    router.members.clear()
+    router.hear(ROUTE, Serving(OTHER))
+    router.hear(ANOTHER, RoutedCall(1, OTHER, ME, 60_000, b"question"))
+    _, forwarded = router.sent_one()
+    router.calls.begin_drain(router.now, router.now + 5000)
+    return router, forwarded
+
+
+def test_a_draining_member_waits_until_its_last_reply_has_arrived() -> None:
+    """Closing a connection discards the messages that are still queued on it."""
+    router, forwarded = draining_router()
+    router.hear(ROUTE, RoutedReply(forwarded.call_id, CallStatus.OK, b"answer"))
+    router.pass_time(0)
+    (_, reply), (_, notice) = router.sent()
+    assert (reply.body, router.calls.is_draining) == (b"answer", True)
+    router.hear(ANOTHER, RoutedReply(notice.call_id, CallStatus.UNREACHABLE, b""))
+    assert not router.calls.is_draining
+
+
+def test_a_draining_member_warns_about_calls_that_outlast_its_deadline() -> None:
+    router, _ = draining_router()
+    router.pass_time(5000)
+    assert not router.calls.is_draining
+    assert [event.name for event in router.effects.events] == ["calls.not-drained"]
+
+
+def test_a_client_cannot_send_a_stop_notice_on_behalf_of_a_member() -> None:
+    router = Router()
+    router.hear(ROUTE, RoutedCall(1, 0, ME, 500, b""))
+    assert router.sent_one() == (ROUTE, RoutedReply(1, CallStatus.UNREACHABLE, b""))
+
+
+def test_a_late_message_from_a_stopped_member_does_not_affect_its_next_run() -> None:
+    bench = Bench(members=("n2",))
+    bench.calls.serve(True, bench.now)
+    bench.calls.source_gone("n2")
+    bench.hear("n2", RoutedCall(1000, 0, 0, 500, b""))
+    bench.calls.link_up("n2")
+    bench.hear("n2", RoutedCall(1, ME, OTHER, 500, b"question"))
+    assert len(bench.arrived()) == 1
+    assert bench.call(OTHER).error is None
+
+
 # -- whole clusters in virtual time --------------------------------------------------------------------------
 
 
@@ -687,6 +733,49 @@ def test_a_handler_can_be_removed_and_set_again(village: Village) -> None:
     village.world.run(100)
     for source in ("c1", "c2"):
         assert village.ask(source, session).error is None
+
+
+@pytest.mark.parametrize("answer_after_ms", [0, 300, 8000])
+@pytest.mark.parametrize("role", ["leader", "second hop"])
+def test_a_member_that_stops_gracefully_loses_no_call(
+    village: Village, role: str, answer_after_ms: int
+) -> None:
+    """Calls start in every millisecond around the stop, so some of them are always in transit."""
+    world, leader = village.world, village.world.leader
+    assert leader is not None
+    member = leader
+    if role == "second hop":
+        separate(world, "c2", leader.name)
+        world.run(10_000)
+        member = next(each for each in world.up_members if each.name == leader.kernel.reachable_members()[0])
+    village.answer_after_ms = answer_after_ms
+    for elapsed_ms in range(400):
+        if elapsed_ms == 20:
+            assert member.kernel.calls.counters["calls_forwarded"]
+            member.leave(11_000)
+        village.call("c1", village.session("c2"), 10_000)
+        world.run(1)
+    assert world.leader not in (None, member)
+    world.run(answer_after_ms + 200)
+    assert not member.is_up
+    assert village.check() == {"answered": 400}
+
+
+def test_a_restarted_member_relays_calls_again(village: Village) -> None:
+    world = village.world
+    for member in list(world.up_members):
+        member.leave()
+        world.run(1000)
+        world.start_member(member.name)
+        world.run(5000)
+    assert village.ask("c1", village.session("c2")).error is None
+
+
+def test_a_paused_client_delays_a_stop_only_briefly(village: Village) -> None:
+    member = village.world.up_members[0]
+    village.clients["c1"].pause()
+    member.leave(60_000)
+    assert village.world.run(module.NOTICE_MS + 200, lambda: not member.is_up)
 
 
 def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:

@@ -22,12 +22,13 @@ from coordlib.node.etcd.keyring import Keyring
 from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
 from coordlib.node.etcd.records import Backlog, Records
 from coordlib.node.etcd.requests import DeleteOp, PutOp, Txn
+from coordlib.ops.request import Request
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import plain
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.world import World
 from coordlib.wire.keys import ClusterKeys, generate_secret
-from coordlib.wire.messages import RequestKind
+from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workload.eventual_maps import _Map, _Node
 from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 from tests.simulation.locks import acquire_gen
@@ -109,6 +110,21 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     assert fleet.get(client) == 1
     assert not grant.lost
     assert run(second, acquire_gen(second.application, "other", 5)).token > grant.token
+
+
+def test_a_member_that_closes_keeps_its_lease_until_its_calls_are_answered(fleet: Fleet) -> None:
+    leader, _ = fleet.launch(), fleet.launch()
+    host, caller = fleet.start_client("c1"), fleet.start_client("c2")
+    host.set_call_handler(lambda inbound: fleet.after(8000, host.answer, inbound, CallStatus.OK, b"answer"))
+    fleet.run(2000)
+    call = Request(RequestKind.CALL, b"question", caller.clock() + 10_000, target=host.kernel.session.id)
+    caller.submit(call)
+    fleet.until(lambda: leader.kernel.calls.sizes["forwards"] == 1)
+    leader.leave(11_000)
+    fleet.until(lambda: not leader.is_up)
+    assert call.reply == b"answer"
+    fleet.run(100)
+    assert leader.name not in caller.kernel.wanted_endpoints
 
 
 def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:

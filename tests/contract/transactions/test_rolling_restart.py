@@ -1,0 +1,84 @@
+"""Real members are restarted one after the other while they relay calls between healthy applications."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import coordlib
+from tests.contract.transactions.test_transactions import Store
+from tests.fleet import Fleet
+from tests.programs import service_of, until
+
+STOPS = 3
+CALLERS = 12
+
+
+@pytest.mark.slow
+def test_graceful_stops_of_the_leader_fail_no_call(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        fleet = stack.enter_context(Fleet(str(tmp_path)))
+        endpoints = list(fleet.endpoints.values())
+        host, middle, caller = clients = [
+            stack.enter_context(coordlib.connect(endpoints, cluster="bench", secret=fleet.secret))
+            for _ in range(3)
+        ]
+        ledger = host.resource(Store("ledger"))
+        committed: list[str] = []
+        is_done = threading.Event()
+
+        @host.participant("billing")
+        class Billing:
+            def quote(self, seconds: float) -> None:
+                time.sleep(seconds)
+
+            def charge(self, order: str) -> None:
+                host.current_transaction().enlist(ledger).append(order)
+
+        middle.participant("checkout")(service_of(charge=middle.service("billing").charge))
+        host.host_services()
+        middle.host_services()
+
+        def charge(service: str, order: str, *, writes_map: bool) -> None:
+            with caller.transaction(timeout=30) as tx:
+                caller.service(service).charge(order)
+                if writes_map:
+                    caller.map("orders")[order] = "paid"
+            assert not tx.unfinished
+            committed.append(order)
+
+        calls: list[Callable[[str], object]] = [
+            lambda _: caller.service("billing").quote(0),
+            lambda _: caller.service("billing").quote(0.3),
+            lambda order: charge("billing", order, writes_map=False),
+            lambda order: charge("billing", order, writes_map=True),
+            lambda order: charge("checkout", order, writes_map=False),
+            lambda order: charge("checkout", order, writes_map=True),
+        ]
+
+        def keep_calling(number: int) -> int:
+            count = 0
+            while not is_done.is_set():
+                calls[number % len(calls)](f"{number}-{count}")
+                count += 1
+            return count
+
+        with ThreadPoolExecutor(CALLERS) as pool:
+            results = pool.map(keep_calling, range(CALLERS))
+            try:
+                for _ in range(STOPS):
+                    until(lambda: all(len(client.stats()["connected"]) == 3 for client in clients))
+                    leader = fleet.leader()
+                    assert leader.end() == 0
+                    fleet.restart(leader.name)
+            finally:
+                is_done.set()
+        counts = list(results)
+        assert all(counts)
+        assert sorted(ledger.rows) == sorted(committed)
