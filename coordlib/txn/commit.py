@@ -41,12 +41,19 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.ops.request import OpGen, Pause, Request, StepResult, Together
+from coordlib.ops.request import OpGen, Pause, Request, Together
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
-from coordlib.txn.participants import BranchKey, Participant, check_all_can_prepare, finish_all_gen
+from coordlib.txn.participants import (
+    RETRY_SECONDS,
+    BranchKey,
+    Participant,
+    check_all_can_prepare,
+    finish_all_gen,
+    prepare_all_gen,
+)
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -64,8 +71,6 @@ GRACE_MS: Final = 2000
 
 ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
-
-RETRY_SECONDS: Final = 0.05
 
 Counters = dict[str, int]
 
@@ -323,10 +328,8 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         TransactionAborted: A participant could not prepare. All of them were rolled back.
     """
     tx.become(State.PREPARING)
-    voters = list(tx.participants)
     with context.timed("prepare"):
-        results: list[StepResult] = yield Together([voter.prepare(tx.expires_ms) for voter in voters])
-    votes = [(voter, voter.read_vote(result)) for voter, result in zip(voters, results, strict=True)]
+        votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
     if errors := [vote.error for _, vote in votes if vote.error is not None]:
         # Another branch's conflict must not hide a partial commit, because the caller would repeat the work.
         error = next(filter(_is_partial_commit, errors), errors[0])

@@ -58,6 +58,7 @@ __all__ = [
     "parse_postgresql_gid",
     "postgresql_gid",
     "resource_tag",
+    "session_of",
     "text_of",
 ]
 
@@ -87,6 +88,11 @@ def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
 def mint_ms_of(gtid: bytes) -> int:
     """Return the time at which `gtid` was created, in milliseconds of transaction time as estimated by the initiator."""
     return int.from_bytes(gtid[:6], "big")
+
+
+def session_of(gtid: bytes) -> int:
+    """Return the session in which the initiator created `gtid`."""
+    return int.from_bytes(gtid[6:14], "big")
 
 
 def text_of(gtid: bytes) -> str:

@@ -8,11 +8,11 @@ result. A database branch in this process is a `LocalParticipant`, and a service
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import ResourceNotTwoPhase
-from coordlib.ops.request import Do, Failure, OpGen, Request, StepResult, Together
+from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, StepResult, Together
 from coordlib.txn.branches import (
     Branch,
     BranchFailed,
@@ -23,6 +23,7 @@ from coordlib.txn.branches import (
 )
 
 __all__ = [
+    "RETRY_SECONDS",
     "BranchKey",
     "FinishResult",
     "LocalParticipant",
@@ -34,9 +35,13 @@ __all__ = [
     "finish_all_gen",
     "finished_branches",
     "next_before_vote",
+    "prepare_all_gen",
 ]
 
 P = TypeVar("P", bound="Participant")
+
+RETRY_SECONDS: Final = 0.05
+"""The pause before a message of the commit protocol is sent again."""
 
 BranchKey = tuple[str, str, bytes]
 """The (resource, node, bqual) triple under which the decision lists a prepared branch."""
@@ -54,6 +59,8 @@ class PrepareResult(NamedTuple):
     error: Exception | None = None
     # After an error, True if the participant may have prepared or committed, and False if it has rolled back.
     is_uncertain: bool = False
+    # After an error, True if the vote is merely missing, so that asking again may produce it.
+    should_resend: bool = False
 
 
 class FinishResult(NamedTuple):
@@ -132,6 +139,32 @@ def abandon_branches(participants: Sequence[Participant]) -> None:
     for participant in participants:
         if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "abandon"):
             participant.branch.abandon()
+
+
+def prepare_all_gen(
+    participants: Sequence[Participant], deadline_ms: int, clock: Callable[[], int]
+) -> OpGen[list[tuple[Participant, PrepareResult]]]:
+    """
+    Ask all `participants` to prepare, in parallel, and return each of them with its vote. Missing votes come last.
+
+    If a service's vote is lost, PREPARE is sent again until the deadline, unless another participant has failed. This is safe
+    because every copy has the same sequence number and goes to the same session. The service prepares for the first copy that
+    arrives, answers BUSY in the meantime, and then repeats its vote. PREPARE never begins a branch, so a service that has
+    rolled the branch back or forgotten it cannot vote YES.
+    """
+    received: list[tuple[Participant, PrepareResult]] = []
+    voters = list(participants)
+    while True:
+        outcomes: list[StepResult] = yield Together([voter.prepare(deadline_ms) for voter in voters])
+        missing: list[tuple[Participant, PrepareResult]] = []
+        for voter, outcome in zip(voters, outcomes, strict=True):
+            vote = voter.read_vote(outcome)
+            (missing if vote.should_resend else received).append((voter, vote))
+        has_failed = any(vote.error is not None for _, vote in received)
+        if not missing or has_failed or clock() + RETRY_SECONDS * 1000 >= deadline_ms:
+            return received + missing
+        voters = [voter for voter, _ in missing]
+        yield Pause(RETRY_SECONDS)
 
 
 def finish_all_gen(

@@ -36,6 +36,7 @@ __all__ = [
     "Recovered",
     "Recovery",
     "complete_gen",
+    "is_alive_gen",
     "is_listening_gen",
     "outcome_gen",
     "pending_gen",
@@ -180,7 +181,12 @@ def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
 
     As long as the session is open, `sweep_gen` does not remove the branch from the log.
     """
-    body = Transactions.is_alive.encode(Listener.session_of(bqual))
+    return is_alive_gen(Listener.session_of(bqual), recovery)
+
+
+def is_alive_gen(session: int, recovery: Recovery) -> OpGen[bool]:
+    """Return True if `session` is still open."""
+    body = Transactions.is_alive.encode(session)
     (is_alive,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=0)
     return bool(is_alive)
 

@@ -28,7 +28,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
-from coordlib.errors import CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
+from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
 from coordlib.ops.request import Do, Failure, Request, StepResult
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
@@ -270,18 +270,19 @@ class RemoteParticipant:
     # -- phases, see `Participant`
 
     def prepare(self, deadline_ms: int) -> Request | Do:
-        self._was_asked_to_prepare = True
-        self._seq += 1
-        return self._step(Verb.PREPARE, deadline_ms)
+        return self._ask_for_vote(Verb.PREPARE, deadline_ms)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.PREPARE)
 
     def commit_one_phase(self, deadline_ms: int) -> Request:
-        if not self._was_asked_to_prepare:
+        return self._ask_for_vote(Verb.COMMIT_1P, deadline_ms)
+
+    def _ask_for_vote(self, verb: Verb, deadline_ms: int) -> Request:
+        if not self._was_asked_to_prepare:  # a repeated request keeps its number
             self._seq += 1
         self._was_asked_to_prepare = True
-        return self._step(Verb.COMMIT_1P, deadline_ms)
+        return self._step(verb, deadline_ms)
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         return self._read_vote(outcome, Verb.COMMIT_1P)
@@ -299,7 +300,7 @@ class RemoteParticipant:
             return PrepareResult(error=error, is_uncertain=verb is Verb.PREPARE or self._is_uncertain)
         except CoordError as error:
             self._is_uncertain = True
-            return PrepareResult(error=error, is_uncertain=True)
+            return PrepareResult(error=error, is_uncertain=True, should_resend=isinstance(error, CallLost))
         if reply.status == Status.READ_ONLY or (reply.status == Status.ENDED and verb is Verb.COMMIT_1P):
             return PrepareResult()
         if reply.status == Status.CONFLICT:
@@ -307,8 +308,9 @@ class RemoteParticipant:
         has_rolled_back = reply.status == Status.NO
         # After any other reply the service may have committed, and a later delivery failure does not rule that out.
         self._is_uncertain = self._is_uncertain or not has_rolled_back
-        why = BranchFailed(f"{self.label}: {reply.payload}")
-        return PrepareResult(error=why, is_uncertain=not has_rolled_back)
+        is_busy = reply.status == Status.BUSY
+        why = BranchFailed(f"{self.label}: {'it did not vote in time' if is_busy else reply.payload}")
+        return PrepareResult(error=why, is_uncertain=not has_rolled_back, should_resend=is_busy)
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         return self._step(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
@@ -328,6 +330,8 @@ class RemoteParticipant:
             heuristics = tuple(
                 (bqual, names.get(name, Finish.HAZARD)) for bqual, name in _rows(heuristic_rows, bytes, str)
             )
+        except CallLost:
+            return FinishResult(False)  # another member may be able to relay the next attempt
         except CoordError:
             # A service that has not prepared rolls back when the transaction times out.
             return FinishResult(not commit and not self._was_asked_to_prepare)

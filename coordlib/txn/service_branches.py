@@ -8,7 +8,8 @@ A *service branch* is one transaction's work in one hosted service, named by (gt
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
 A branch handles one call at a time; other calls get BUSY and are repeated. A prepared branch waits for its outcome without
-a time limit, until it receives the outcome or asks for it (`inquire_gen`). An unprepared branch rolls back at its timeout.
+a time limit, until it receives the outcome or asks for it (`inquire_gen`). An unprepared branch rolls back at its timeout,
+or when the session of its caller has ended (`check_callers_gen`).
 
 The callee of an exported transaction has a branch, too. It has no service and one call, and votes at its end (`vote_gen`).
 A branch may call services and callees itself. They are among its participants, and its vote lists their branches.
@@ -16,14 +17,14 @@ A branch may call services and callees itself. They are among its participants, 
 Invariant: an ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
 forgotten, no transaction that was minted before them may begin here. This needs no clock.
 
-Handlers, threads and the callers' sessions are managed outside this module.
+Handlers and threads are managed outside this module.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
@@ -31,13 +32,26 @@ from typing import Any, Final
 
 from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
-from coordlib.ops.request import Do, OpGen, StepResult, Together
+from coordlib.ops.request import Do, OpGen, Together
 from coordlib.txn.branches import Branch, Finish, Resource
 from coordlib.txn.exports import LISTENERS
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import BranchName, session_of
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
-from coordlib.txn.participants import LocalParticipant, Participant, check_can_prepare, finish_all_gen
-from coordlib.txn.recovery import Recovery, heuristic_gen, is_listening_gen, outcome_gen, pending_gen
+from coordlib.txn.participants import (
+    LocalParticipant,
+    Participant,
+    check_can_prepare,
+    finish_all_gen,
+    prepare_all_gen,
+)
+from coordlib.txn.recovery import (
+    Recovery,
+    heuristic_gen,
+    is_alive_gen,
+    is_listening_gen,
+    outcome_gen,
+    pending_gen,
+)
 from coordlib.txn.service import (
     EXECUTION_MIN,
     ErrorReport,
@@ -58,6 +72,9 @@ ENDED_MAX: Final = 100_000
 ASK_AFTER_MS: Final = 1000
 """The delay between a branch's vote and its first query for the outcome. The delay doubles after each query."""
 
+CHECK_CALLERS_AFTER_MS: Final = 1000
+"""The age from which an unprepared branch's callers are checked, so that short transactions cost no queries."""
+
 ASK_EVERY_MS_MAX: Final = 5000
 UNPIN_MS: Final = 500
 
@@ -77,6 +94,7 @@ class ServiceBranch(Work):
 
     Attributes:
         execution: A random number if the initiator did not call the branch directly, and otherwise 0. See `BranchName`.
+        callers: The sessions that a service's branch waits for: the initiator's, and that of the process that called it.
         is_busy: Whether one of the branch's calls is running.
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
@@ -91,6 +109,7 @@ class ServiceBranch(Work):
         self.service = call.service
         self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
         self.state = BranchState.ACTIVE
+        self.callers: set[int] = set()
         self.seq = 0  # the sequence number of the last call that ran
         self.replies: dict[int, ServiceReply] = {}  # the last reply, keyed by its sequence number
         self.is_busy = self.is_abort_requested = self.has_conflict = False
@@ -103,6 +122,12 @@ class ServiceBranch(Work):
     @property
     def stage(self) -> str:
         return self.state.value
+
+    def is_due(self, now: int) -> bool:
+        """Return True if it is time to roll this branch back or, if it has prepared, to ask for its outcome."""
+        if self.state is BranchState.ACTIVE:
+            return self.is_abort_requested or now >= self.expires_ms
+        return now >= self.next_question_ms
 
     def check_can_enlist(self, resource: Resource) -> None:
         check_can_prepare(resource)
@@ -193,15 +218,18 @@ class ServiceBranches:
 
     # -- calls
 
-    def handle_gen(self, call: ServiceCall, budget_ms: int, execute: Execute) -> OpGen[ServiceReply]:
+    def handle_gen(
+        self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0
+    ) -> OpGen[ServiceReply]:
         """
         Process a message to a service and return the reply. Errors from handlers and resources are turned into replies.
 
         Args:
             budget_ms: The time that remains until the transaction times out.
             execute: Runs one of the service's operations within a branch, and returns the result as bytes.
+            caller: The session that sent the message, or 0 if it is unknown.
         """
-        branch = self._begin(call, budget_ms)
+        branch = self._begin(call, budget_ms, caller)
         if isinstance(branch, ServiceReply):
             return branch
         try:
@@ -222,6 +250,11 @@ class ServiceBranches:
                         ended.seq, ended.reply = call.seq, reply
             if branch.is_abort_requested and branch.state is BranchState.ACTIVE and branch.key in self.live:
                 yield from self._finish_gen(branch, False)
+        except BaseException as error:
+            if call.verb == Verb.PREPARE:
+                # There is no vote to repeat, and a resent PREPARE must not prepare the same participants again.
+                branch.doom(f"preparing was interrupted by {type(error).__name__}")
+            raise
         finally:
             branch.is_busy = False
         return reply
@@ -260,7 +293,7 @@ class ServiceBranches:
             branch.expires_ms = 0
         branch.is_busy = False
 
-    def _begin(self, call: ServiceCall, budget_ms: int) -> ServiceBranch | ServiceReply:
+    def _begin(self, call: ServiceCall, budget_ms: int, caller: int) -> ServiceBranch | ServiceReply:
         """Find or create the branch for `call` and mark it as busy. Return a reply instead if there is nothing to run."""
         key = (call.gtid, call.branch_number)
         with self._lock:
@@ -281,8 +314,10 @@ class ServiceBranches:
                     return ServiceReply(Status.REFUSED, "the transaction is too old to begin here")
                 if len(self.live) >= LIVE_MAX:
                     return ServiceReply(Status.REFUSED, f"this process has {LIVE_MAX} live transactions")
-                expires_ms = self._recovery.clock() + budget_ms
-                branch = self.live[key] = ServiceBranch(call, self._node, self._node_tag, expires_ms)
+                now = self._recovery.clock()
+                branch = self.live[key] = ServiceBranch(call, self._node, self._node_tag, now + budget_ms)
+                branch.callers = {session_of(call.gtid), caller} - {0}
+                branch.next_question_ms = now + CHECK_CALLERS_AFTER_MS
             elif branch.service != call.service:
                 return ServiceReply(Status.REFUSED, "another service has this branch number")
             if branch.is_busy:
@@ -352,10 +387,8 @@ class ServiceBranches:
             yield from self._send_outcome_gen(branch, False)
             status = Status.CONFLICT if branch.has_conflict else Status.NO
             return self._end(branch, False, ServiceReply(status, branch.doomed or "it was told to abort"))
-        voters = list(branch.participants)
-        outcomes: list[StepResult] = yield Together([voter.prepare(branch.expires_ms) for voter in voters])
-        votes = [voter.read_vote(outcome) for voter, outcome in zip(voters, outcomes, strict=True)]
-        failed = next((vote.error for vote in votes if vote.error is not None), None)
+        votes = yield from prepare_all_gen(branch.participants, branch.expires_ms, self._recovery.clock)
+        failed = next((vote.error for _, vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]
         locks = [] if branch.locks is None else branch.locks.held()
         if failed is None and prepared and locks:
@@ -454,27 +487,56 @@ class ServiceBranches:
 
     # -- background work
 
+    def callers_to_check(self) -> set[int]:
+        """Return the sessions for which unprepared branches have been waiting for `CHECK_CALLERS_AFTER_MS` or longer."""
+        now = self._recovery.clock()
+        with self._lock:
+            return {
+                session
+                for branch in self.live.values()
+                if branch.state is BranchState.ACTIVE
+                and not branch.is_abort_requested
+                and now >= branch.next_question_ms
+                for session in branch.callers
+            }
+
+    def check_callers_gen(self, sessions: set[int]) -> OpGen[bool]:
+        """
+        Find out which of `sessions` have ended, and mark their unprepared branches for rollback. Return True if any has ended.
+
+        A marked branch is returned by `due`, or is rolled back when its running call returns. This is safe even if the caller
+        is still running: a branch that has not voted has promised nothing, and from now on it can only vote NO. A branch that
+        is already preparing ignores the mark, and waits for the outcome as usual.
+
+        The branches are not marked as busy, so that a slow query delays neither their calls nor their timeouts.
+        """
+        ended = set()
+        with suppress(CoordError):  # the cluster cannot be reached now, so leave the rest to the next check
+            for session in sorted(sessions):
+                if not (yield from is_alive_gen(session, self._recovery)):
+                    ended.add(session)
+        with self._lock:
+            for branch in self.live.values():
+                if branch.state is BranchState.ACTIVE and branch.callers & ended:
+                    branch.doom("the session of its caller has ended")
+                    branch.is_abort_requested = True
+        return bool(ended)
+
     def due(self) -> list[ServiceBranch]:
         """
-        Return the branches that have timed out or are due to ask for their outcome.
+        Return the branches that have timed out, have lost their caller, or are due to ask for their outcome.
 
         The branches are marked as busy, so the caller must run `inquire_gen` on each of them.
         """
         now = self._recovery.clock()
         with self._lock:
-            found = [
-                branch
-                for branch in self.live.values()
-                if not branch.is_busy
-                and now
-                >= (branch.expires_ms if branch.state is BranchState.ACTIVE else branch.next_question_ms)
-            ]
+            found = [branch for branch in self.live.values() if not branch.is_busy and branch.is_due(now)]
             for branch in found:
                 branch.is_busy = True
         return found
 
     def inquire_gen(self, branch: ServiceBranch) -> OpGen[None]:
-        """Roll back a branch that has timed out, or ask for the outcome of a prepared branch and finish it accordingly."""
+        """Roll back an unprepared branch, or ask for the outcome of a prepared branch and finish it accordingly."""
         try:
             if branch.state is BranchState.ACTIVE:
                 self._recovery.count("expired")

@@ -166,6 +166,7 @@ class RecoveryAgent:
         self._unfinished: set[bytes] = set()  # gtids that `finish_later` is working on
         self._finished = _FinishedBranches(node, self.count)
         self._searches: dict[str, _SearchState] = {}
+        self._is_checking_callers = False
         self._sweep_due_ms = 0
         # The branches that were pending at the last sweep.
         self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
@@ -325,6 +326,9 @@ class RecoveryAgent:
             if self.service_branches is not None:
                 for branch in self.service_branches.due():
                     self.run_later(self.service_branches.inquire_gen(branch))
+                if not self._is_checking_callers and (sessions := self.service_branches.callers_to_check()):
+                    self._is_checking_callers = True
+                    self.call_later(partial(self._check_callers, self.service_branches, sessions))
             for resource in list(self.resources.values()):
                 search = self._search_state(resource)
                 if search.due_ms <= self.clock():
@@ -335,6 +339,13 @@ class RecoveryAgent:
                 self.call_later(self._sweep_and_reschedule)
             with suppress(queue.Empty):
                 self._wake.get(timeout=POLL_SECONDS)
+
+    def _check_callers(self, branches: ServiceBranches, sessions: set[int]) -> None:
+        try:
+            if self._node.run(branches.check_callers_gen(sessions)):
+                self._wake.put(None)  # some branches are now due for rollback
+        finally:
+            self._is_checking_callers = False
 
     def _search_and_reschedule(self, resource: Resource) -> None:
         is_settled = False

@@ -115,7 +115,7 @@ def book(stage: Stage, number: str, places: list[str], timeout: float = 30.0) ->
 
 
 def test_initiator_dies_before_any_prepare(stage: Stage) -> None:
-    """Databases roll back when its connections close, the service at the timeout."""
+    """Databases roll back when its connections close, and the service at its timeout at the latest."""
     stage.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).died()
     stage.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.look + Bounds.answer)
 

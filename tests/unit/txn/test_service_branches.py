@@ -7,7 +7,14 @@ from typing import Any
 
 import pytest
 
-from coordlib.errors import CallTimeout, CoordError, ServiceUnreachable, TransactionAborted, UsageError
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    ServiceUnreachable,
+    TransactionAborted,
+    UsageError,
+)
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import Do, Failure, OpGen, Request, Step, Success
 from coordlib.txn.commit import commit_gen
@@ -120,7 +127,7 @@ class Services(World):
         site = self.site_of(operation.target)
         if not with_faults:
             return site.answer(operation.body)
-        pick = self.choices.choose(6)
+        pick = self.choices.choose(8)
         if pick == 1:
             site.answer(operation.body)
             raise CallTimeout("the answer was lost")
@@ -134,6 +141,12 @@ class Services(World):
         if pick == 5:
             site.start()
             raise ServiceUnreachable("that session has ended")
+        if pick == 6:
+            site.answer(operation.body)
+            raise CallLost("the connection broke after the call had arrived")
+        if pick == 7:
+            self.late_calls.append((site, site.session, operation.body))
+            raise CallLost("the connection broke, but the call may still arrive")
         return site.answer(operation.body)
 
     def meanwhile(self) -> None:
@@ -162,6 +175,7 @@ class Services(World):
     def inquire(self) -> None:
         """Run everything that is due in the services."""
         for site in self.sites.values():
+            self.run_safely(site.service_branches.check_callers_gen(site.service_branches.callers_to_check()))
             for branch in site.service_branches.due():
                 self.run_safely(site.service_branches.inquire_gen(branch))
 
@@ -312,14 +326,50 @@ def test_a_handler_that_raised_votes_no(world: Services) -> None:
 
 def test_an_unprepared_branch_rolls_back_at_its_timeout(world: Services) -> None:
     """Later messages get a certain NO, so the caller is not left in doubt."""
-    ask(world, call(Verb.CALL, 1))
+    ask(world, call(Verb.CALL, 1, world.gtid))
+    world.driver.now_ms += 2000
     world.inquire()
     assert len(world.sites["shelf"].service_branches.live) == 1
     world.driver.now_ms += 5001
     world.inquire()
     assert world.sites["shelf"].service_branches.live == {}
     for verb in (Verb.PREPARE, Verb.COMMIT_1P):
-        assert ask(world, call(verb, 2)).status == Status.NO
+        assert ask(world, call(verb, 2, world.gtid)).status == Status.NO
+
+
+def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_decision(
+    world: Services,
+) -> None:
+    site = world.sites["shelf"]
+    ask(world, call(Verb.CALL, 1, world.gtid))
+    world.driver.now_ms += 2000
+    sessions = site.service_branches.callers_to_check()
+    assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
+    world.apply(world.session, Transactions.decide.encode(world.gtid))
+    world.crash()
+    assert world.run_safely(site.service_branches.check_callers_gen(sessions))
+    world.driver.now_ms += 2000
+    world.inquire()
+    assert site.gone == [b"a"]
+
+
+def test_an_interrupted_prepare_does_not_run_again(world: Services) -> None:
+    ask(world, call(Verb.CALL, 1))
+    interrupted = world.sites["shelf"].service_branches.handle_gen(
+        call(Verb.PREPARE, 2), 5000, world.sites["shelf"].execute
+    )
+    next(interrupted)
+    with pytest.raises(SystemExit):
+        interrupted.throw(SystemExit())
+    assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
+
+
+def test_prepare_is_resent_only_until_the_timeout(world: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.join("shelf")
+    world.write()
+    monkeypatch.setattr(Site, "answer", lambda *_: ServiceReply(Status.BUSY).encode())
+    with pytest.raises(TransactionAborted, match="did not vote in time"):
+        world.run_safely(commit_gen(world.tx, world.context))
 
 
 def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(

@@ -309,6 +309,8 @@ class BankProcess:
             for work in self.service_branches.live.values():
                 if work.state is BranchState.PREPARED and not work.is_busy:
                     self._start(self._resolve_branch_gen(work))
+        if sessions := self.service_branches.callers_to_check():
+            self._start(self.service_branches.check_callers_gen(sessions))
         for work in self.service_branches.due():
             self._start(self.service_branches.inquire_gen(work))
 
@@ -413,7 +415,7 @@ class BankProcess:
                 self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
                 return
             answer = yield from self.slow(
-                self.service_branches.handle_gen(call, inbound.budget_ms, self._execute)
+                self.service_branches.handle_gen(call, inbound.budget_ms, self._execute, inbound.caller)
             )
             self.process.answer(inbound, CallStatus.OK, answer.encode())
 
