@@ -211,7 +211,12 @@ class _ServiceBase:
 
     def _call_participant_gen(self, work: Work, operation: str, payload: bytes) -> OpGen[ServiceReply]:
         if (participant := work.services.get(self._name)) is not None:
-            return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+            try:
+                return (yield from self._call_with_retries_gen(work, participant, operation, payload))
+            except ServiceUnreachable:
+                # No other host can take over, because this one holds the work of the earlier calls.
+                work.doom(f"{self._name}.{operation} could not reach the host of the earlier calls")
+                raise
         if len(work.services) >= SERVICES_MAX:
             raise UsageError(f"a transaction can call at most {SERVICES_MAX} services")
         check_all_can_prepare(work.participants)
@@ -278,6 +283,9 @@ class _ServiceBase:
                 work.doom(f"the call of {self._name}.{operation} was given up")
                 raise
             step = participant.call_again(operation, payload, work.expires_ms)
+        if answer.status in (Status.REFUSED, Status.ENDED):
+            # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
+            work.doom(f"the host refused {self._name}.{operation}")
         if answer.status == Status.UNSURE:
             work.missing_vote = answer.payload
             raise VoteMissing.of(answer.payload, work.gtid)
@@ -308,7 +316,9 @@ class Service(_ServiceBase):
         ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is declared
             with `coordlib.raises` arrives as its own class instead, unless the operation is called only by its name.
         TransactionConflict: The operation had a conflict in this transaction, which `transactional` retries.
-        ServiceUnreachable: No process started hosting the service within half of the call's timeout. Nothing happened.
+        ServiceUnreachable: The call had no effect. If no host could be reached within half of the call's timeout, a
+            transaction that catches this error can still commit, without the service. If the transaction has already called
+            the service, or a host has refused the call, the commit raises `TransactionAborted`.
         CallTimeout, CallLost: There was no reply, so the operation may or may not have run. Inside a transaction,
             `TransactionAborted` is raised instead.
         ValueUnreadable: The operation has run, but its result does not match the caller's annotation.

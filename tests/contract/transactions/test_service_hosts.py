@@ -19,7 +19,10 @@ from coordlib.errors import (
     TransactionAborted,
     TransactionConflict,
 )
+from coordlib.node.common.effects import InboundCall
 from coordlib.txn.branches import BranchFailed
+from coordlib.txn.service import Verb, decode_service_call
+from coordlib.wire.messages import CallStatus
 from tests.clusters import SECRET
 from tests.contract.transactions.test_transactions import Store
 from tests.programs import service_of, until
@@ -73,6 +76,49 @@ def test_an_error_of_the_hosts_handle_is_not_the_callers(
     with pytest.raises(TransactionAborted), caller.transaction(timeout=60) as tx:
         records.append(tx._scope.work)
         caller.service("who").name()
+
+
+@pytest.mark.parametrize("problem", ["cut off after a call", "refuses"])
+def test_a_caught_service_unreachable_aborts_once_a_host_has_been_reached(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, problem: str
+) -> None:
+    host, caller = hosting_who(connect(), "a"), connect()
+    with pytest.raises(TransactionAborted, match=r"\(doomed\).*who\.name"), caller.transaction():
+        if problem == "refuses":
+            monkeypatch.setattr("coordlib.txn.service_branches.LIVE_MAX", 0)
+        else:
+            caller.service("who").name()
+            host._node.driver.set_call_handler(None)
+            host.stats()  # waits for the node thread
+        with pytest.raises(ServiceUnreachable):
+            caller.service("who").name()
+
+
+@pytest.mark.parametrize("verb", [Verb.PREPARE, Verb.ABORT])
+def test_a_lost_message_of_the_commit_protocol_is_sent_again(connect: Connect, verb: Verb) -> None:
+    host, caller = connect(), connect()
+    rows = host.resource(Store("rows"))
+    host.participant("stock")(
+        service_of(take=lambda: host.current_transaction().enlist(rows).append("taken"))
+    )
+    host.host_services()
+    driver, to_lose = host._node.driver, [verb]
+
+    def lose_once(inbound: InboundCall) -> None:
+        if decode_service_call(inbound.body).verb in to_lose:
+            to_lose.clear()
+            driver.answer(inbound, CallStatus.UNKNOWN, b"")
+        else:
+            host._node.component(Host)._dispatch(inbound)
+
+    driver.set_call_handler(lose_once)
+    with suppress(KeyError), caller.transaction(timeout=300):
+        caller.service("stock").take()
+        caller.map("orders")["o-1"] = "placed"
+        if verb is Verb.ABORT:
+            raise KeyError
+    until(lambda: rows.log == (["rollback"] if verb is Verb.ABORT else ["prepare", "commit"]))
+    assert not to_lose
 
 
 # -- conflicts
