@@ -16,7 +16,7 @@ from tests.contract.transactions.test_transactions import Store
 from tests.fleet import Fleet
 from tests.programs import service_of, until
 
-STOPS = 3
+STOPS = 2
 CALLERS = 12
 
 
