@@ -852,16 +852,14 @@ def test_an_advisory_lock_around_atomic_is_kept_until_the_commit(
 
 
 @only_postgresql
-@pytest.mark.parametrize(
-    "connect", [lambda: connections["locks"], lambda: connections["default"].copy()], ids=["alias", "copy"]
-)
+@pytest.mark.parametrize("is_copy", [False, True])
 def test_an_advisory_lock_on_another_connection_cannot_protect_a_write(
-    cluster: coordlib.Cluster, register: Register, connect: Callable[[], Any]
+    cluster: coordlib.Cluster, register: Register, is_copy: bool
 ) -> None:
     register()
     register("locks")
     with (
-        contextlib.closing(connect()) as other,
+        contextlib.closing(connection.copy() if is_copy else connections["locks"]) as other,
         pytest.raises(TransactionAborted, match="advisory lock"),
         cluster.transaction(timeout=60),
         other.cursor() as cursor,
