@@ -4,9 +4,10 @@ Session-level advisory locks, such as `pg_advisory_lock` and MariaDB's `GET_LOCK
 Applications take such a lock, write, commit and unlock. Inside a distributed transaction the real commit comes later, so the
 lock's next holder would not see the rows.
 
-Invariant: a transaction does not commit if an advisory lock can pass to its next holder while the writes that preceded its
-release are still undecided. On PostgreSQL, a branch takes the same lock at transaction level just before the application
-unlocks it, and a prepared transaction keeps that lock. Wherever that is impossible, the transaction aborts.
+Invariant: a transaction does not commit if an advisory lock can pass to its next holder before the writes made under it are
+visible. On PostgreSQL, a branch takes the same lock at transaction level just before the application unlocks it, and a prepared
+transaction keeps that lock. This protects only that branch, because the others may commit a moment later. If there may be
+writes that it does not protect, the transaction aborts.
 
 The unlock statement runs even then, because otherwise a pooled connection would keep the lock indefinitely.
 """
@@ -21,7 +22,9 @@ from coordlib.txn.participants import LocalParticipant, Participant
 
 __all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "LockStatement"]
 
-_ADVICE: Final = "Use cluster.lock(), or take pg_advisory_xact_lock() on the connection that writes"
+_ADVICE: Final = (
+    "Use cluster.lock(), or pg_advisory_xact_lock() if it protects only its own connection's writes"
+)
 RELEASED_EARLY: Final = (
     "a session-level advisory lock was released before the transaction's writes were committed, so its next holder "
     f"could read stale rows. {_ADVICE}"
@@ -58,9 +61,8 @@ class LockStatement(NamedTuple):
         text = (sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)).lower()
         if "_lock" not in text and "_unlock" not in text:
             return None
-        if isinstance(
-            sql, str | bytes
-        ):  # the text of a composed statement is a repr, in which all the SQL is quoted
+        # The text of a composed statement is its repr, in which all the SQL is quoted.
+        if isinstance(sql, str | bytes):
             text = _STRINGS_AND_COMMENTS.sub(" ", text)
         uses = [bool(pattern.search(text)) for pattern in (_ACQUIRES, _ACQUIRES_UNTIL_COMMIT, _RELEASES)]
         return cls._make([*uses, bool(_WRITES.search(text))]) if any(uses) else None
@@ -76,25 +78,36 @@ class AdvisoryLocks:
 
     def __init__(self) -> None:
         self.outside_holders: set[object] = set()
+        self._finished_earlier: list[Participant] | None = (
+            None  # the callees that voted before the first lock
+        )
 
     def protect(
         self, statement: LockStatement, connection: object, participants: Sequence[Participant]
     ) -> bool:
         """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
-        branches: list[Any] = [each.branch for each in participants if isinstance(each, LocalParticipant)]
-        own: Any = next((each for each in branches if getattr(each, "connection", None) is connection), None)
+        own: Any = next((each for each in participants if _connection_of(each) is connection), None)
         if not statement.releases:
+            if self._finished_earlier is None:
+                self._finished_earlier = [each for each in participants if each.prepared]
             if own is None:
                 self.outside_holders.add(connection)
             elif statement.acquires:
-                own.note_advisory_lock()
+                own.branch.note_advisory_lock()
             return True
         self.outside_holders.discard(connection)
-        is_kept = own is not None and own.keep_advisory_locks() and not statement.acquires
-        # A branch that has written nothing ends at its vote, which is too early to protect the other participants.
-        if is_kept and (len(participants) == 1 or own.has_written()):
-            return True
-        return not statement.writes and not any(map(_may_have_written, participants))
+        exposed = [each for each in participants if each not in (self._finished_earlier or ())]
+        if own is not None and own.branch.keep_advisory_locks() and not statement.acquires:
+            exposed.remove(own)
+        elif statement.writes:
+            return False
+        return not any(map(_may_have_written, exposed))
+
+
+def _connection_of(participant: Participant) -> object:
+    return (
+        getattr(participant.branch, "connection", None) if isinstance(participant, LocalParticipant) else None
+    )
 
 
 def _may_have_written(participant: Participant) -> bool:

@@ -13,8 +13,7 @@ from __future__ import annotations
 import inspect
 import sys
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
 from operator import attrgetter
@@ -62,18 +61,17 @@ def _report(error: Exception) -> None:
         scope.fail_request(error)
 
 
-@contextmanager
-def _reporting() -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:
-        _report(error)
-        raise
-
-
 def _wrap_dispatcher(dispatch: Function) -> Function:
     """Wrap a function that calls a view, so that it reports the exception that it raises."""
-    return _reporting()(dispatch)
+
+    def dispatch_and_report(*arguments: Any, **options: Any) -> Any:
+        try:
+            return dispatch(*arguments, **options)
+        except Exception as error:
+            _report(error)
+            raise
+
+    return dispatch_and_report
 
 
 def _wrap_handler(handle: Function) -> Function:
@@ -123,8 +121,11 @@ def _wrap_exception_middleware(call: Function) -> Function:
                 for key, handler in handlers.items():
                     if not isinstance(handler, _StarletteHandler):
                         handlers[key] = _StarletteHandler(handler)
-        with _reporting():
+        try:
             await call(middleware, scope, receive, send)
+        except Exception as error:
+            _report(error)
+            raise
 
     return call_and_report
 
@@ -158,4 +159,4 @@ _HOOKS: Final[dict[str, dict[str, Callable[[Function], Function]]]] = {
 }
 """The functions to wrap, by the name of their module."""
 
-_watched: Final[set[str]] = set()  # global, because the wrappers are
+_watched: Final[set[str]] = set()  # the wrappers apply to the whole process

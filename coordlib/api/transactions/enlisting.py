@@ -101,7 +101,9 @@ class AutoEnlister:
 
     def before_lock_statement(self, statement: LockStatement, connection: object) -> None:
         work = self._scope.work
-        if self.is_open and not work.advisory_locks.protect(statement, connection, work.participants):
+        if not self.is_open or work.advisory_locks.protect(statement, connection, work.participants):
+            return
+        if self._scope.node.clock() < work.expires_ms:  # otherwise the timeout is the reason for the abort
             work.doom(RELEASED_EARLY)
 
     def on_commit(self, hook: Hook, async_hook: Hook) -> None:

@@ -14,6 +14,7 @@ import coordlib
 from coordlib.errors import TransactionAborted
 from coordlib.txn.advisory import LockStatement
 from coordlib.txn.resources.sqlalchemy import SQLAlchemy
+from tests.contract.transactions.test_transactions import Store
 from tests.programs import until
 from tests.unit.txn.databases import INSERT, Either, Maria, Postgres, sql
 from tests.unit.txn.test_sqlalchemy import Order
@@ -145,6 +146,29 @@ def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
         tx.enlist(orders).execute(lock)
         tx.enlist(orders).add(Order(name="b"))
     assert postgres.rows() == ["b"]
+
+
+def test_a_lock_cannot_protect_a_call_but_may_follow_one(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    """The branch that keeps the lock may commit a moment before the callee does."""
+    orders, stock = register(cluster, postgres), cluster.resource(Store("stock"))
+    lock, unlock = map(text, statements(postgres))
+
+    def reserve(name: str) -> None:
+        with callee(cluster) as tx:
+            tx.enlist(stock).append(name)
+
+    with refused(cluster) as tx:
+        tx.enlist(orders).execute(lock)
+        tx.enlist(orders).add(Order(name="audit"))
+        reserve("under the lock")
+        tx.enlist(orders).execute(unlock)
+    with cluster.transaction(timeout=60) as tx:
+        reserve("before the lock")
+        tx.enlist(orders).execute(lock)
+        tx.enlist(orders).execute(unlock)
+    assert (postgres.rows(), stock.rows) == ([], ["before the lock"])
 
 
 def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.Cluster, db: Either) -> None:
