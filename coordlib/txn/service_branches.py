@@ -420,6 +420,7 @@ class ServiceBranches:
             return self._end(branch, True, ServiceReply(Status.READ_ONLY, None, read))
         with self._lock:
             branch.state = BranchState.PREPARED
+            branch.is_abort_requested = False  # from now on, a caller's death is not a reason to roll back
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
         return ServiceReply(Status.VOTED, [list(key) for key in prepared], read)
 
@@ -565,6 +566,8 @@ class ServiceBranches:
                 is_committed = yield from self._ask_gen(branch)
             else:
                 is_committed = branch.decision
+            if is_committed is None and branch.is_abort_requested:
+                is_committed = False  # ABORT arrived while the branch was busy, and may not be sent again
             if is_committed is None:
                 return
             if is_committed and (branch.execution or any(each.is_remote for each in branch.participants)):

@@ -353,6 +353,18 @@ def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_
     assert site.gone == [b"a"]
 
 
+def test_an_abort_that_arrives_while_a_branch_asks_for_its_outcome_is_not_lost(world: Services) -> None:
+    """An intermediate service sends ABORT only once, and the log has no record of an abort while the initiator is alive."""
+    site = world.sites["shelf"]
+    ask(world, call(Verb.CALL, 1, world.gtid)._replace(deadline_ms=world.tx.deadline_ms))
+    assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
+    world.driver.now_ms += 1000
+    (branch,) = site.service_branches.due()
+    assert ask(world, call(Verb.ABORT, 2, world.gtid)).status == Status.BUSY
+    world.run_safely(site.service_branches.inquire_gen(branch))
+    assert (site.service_branches.live, site.shelf.reserved, site.gone) == ({}, set(), [])
+
+
 def test_an_interrupted_prepare_does_not_run_again(world: Services) -> None:
     ask(world, call(Verb.CALL, 1))
     interrupted = world.sites["shelf"].service_branches.handle_gen(
