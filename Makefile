@@ -52,7 +52,8 @@ versions-%:
 	build/$@/bin/pip list --disable-pip-version-check | grep -iE '^(asyncpg|django|psycopg|pymysql|sqlalchemy) '
 	REQUIRE_DATABASES=1 build/$@/bin/pytest --quiet --numprocesses $(WORKERS) --dist worksteal $(ADAPTER_TESTS) $(ARGS)
 ADAPTER_TESTS := $(addprefix tests/unit/txn/,differential test_async_sqlalchemy.py test_database_resources.py test_django.py \
-	test_http.py test_mariadb.py test_postgresql.py test_sqlalchemy.py test_through_the_api.py)
+	test_advisory_locks.py test_failed_views.py test_http.py test_mariadb.py \
+	test_postgresql.py test_sqlalchemy.py test_through_the_api.py)
 
 lint: $(STAMP)
 	$(PY) -m ruff check .

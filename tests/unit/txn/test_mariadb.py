@@ -226,6 +226,7 @@ def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(
 def test_old_markers_are_pruned(maria: Maria) -> None:
     """After a week a missing marker no longer means "rolled back", but a hazard."""
     orders = maria.open()
+    orders.prepared()  # the first use creates the table
     sql(maria.look, f"DELETE FROM {MARKER_TABLE}")
     bqual = BranchName(orders.tag, node_tag("n1"), 1).pack()
     week = 7 * 24 * 3600 * 1000
