@@ -116,9 +116,8 @@ class CallHistory:
                 return _explain(call.callee.label, writer.callee.label, f"the service {call.service}")
             if database := _shared_database(writer.callee, call.callee):
                 return _explain(call.callee.label, writer.callee.label, database)
-        for branch, callee in itertools.product(
-            own, [call.callee for call in calls if call.declaration is None]
-        ):
+        undeclared = [call.callee for call in calls if call.declaration is None]
+        for branch, callee in itertools.product(own, undeclared):
             if database := _shared_database(branch, callee):
                 return _explain(callee.label, "its caller", database)
             if database := _shared_database(callee, branch):

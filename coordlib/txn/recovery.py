@@ -179,7 +179,7 @@ def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
     """
     Return True if the process that owns the `Listener` branch `bqual` still has an open session.
 
-    As long as the session is open, `sweep_gen` does not remove the branch from the log.
+    As long as the session is open, no other process removes the branch from the log.
     """
     return is_alive_gen(Listener.session_of(bqual), recovery)
 
@@ -263,7 +263,7 @@ def sweep_gen(
         CoordError: The cluster is currently unreachable.
     """
     reachable = {**resources, LISTENERS.name: LISTENERS}
-    pending: list[tuple[bytes, bytes, Resource]] = []
+    pending: list[tuple[bytes, bytes, Resource, str]] = []
     after: bytes | None = None
     is_more = True
     while is_more:
@@ -274,11 +274,11 @@ def sweep_gen(
             for name, where, bqual in branches:
                 resource = reachable.get(name)
                 if resource is not None and _can_check_branch(resource, bqual, where == node):
-                    pending.append((gtid, bqual, resource))
-    for gtid, bqual, resource in pending:
+                    pending.append((gtid, bqual, resource, where))
+    for gtid, bqual, resource, where in pending:
         if (gtid, bqual) not in seen or recovery.is_live(gtid) or resource.name not in reachable:
             continue
-        if resource is LISTENERS and (yield from is_listening_gen(bqual, recovery)):
+        if resource is LISTENERS and where != node and (yield from is_listening_gen(bqual, recovery)):
             continue  # the callee is only slow, and needs the record to call the right hooks
         # A pending branch is always decided as committed, and `finish` is idempotent.
         branch = PreparedBranch(gtid, bqual, "pending")
@@ -295,7 +295,7 @@ def sweep_gen(
             recovery.forget([(gtid, bqual)])
         else:
             yield from heuristic_gen(gtid, bqual, finish, recovery)
-    found = frozenset((gtid, bqual) for gtid, bqual, _ in pending)
+    found = frozenset((gtid, bqual) for gtid, bqual, _, _ in pending)
     yield from _sweep_pins_gen(reachable, node, found, recovery)
     return found
 

@@ -9,6 +9,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.ops.request import Success
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished, commit_gen
+from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
 from coordlib.txn.participants import FinishResult, finished_branches
@@ -236,3 +237,17 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
     assert world.run_safely(complete_gen(unfinished, world.agent))
     assert [branch.state for branch in branches] == ["committed", "read-only"]
     assert not branches[1].was_asked_to_commit
+
+
+def test_a_running_callee_removes_its_own_finished_listener() -> None:
+    """The caller may die before it reports the listener as finished, and other processes must leave it alone."""
+    world = World(Choices((), 0))
+    bqual = Listener(BranchName(LISTENERS.tag, b"n2", 1).pack(), world.session).bqual
+    world.apply(
+        world.session, Transactions.decide.encode(world.gtid, participants=[(LISTENERS.name, "n2", bqual)])
+    )
+    seen = {(world.gtid, bqual)}
+    world.run_safely(sweep_gen({}, "n1", seen, world.agent))
+    assert world.forgotten == []
+    world.run_safely(sweep_gen({}, "n2", seen, world.agent))
+    assert world.forgotten == [(world.gtid, bqual)]
