@@ -44,7 +44,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.ops.request import OpGen, Pause, Request, Together
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
-from coordlib.txn.locks import loss_of, pin_gen, unpin_gen
+from coordlib.txn.locks import loss_of, pin_gen, unpin_request
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
 from coordlib.txn.participants import (
     RETRY_SECONDS,
@@ -570,7 +570,7 @@ def _send_outcome_gen(
     heuristics += ended_by_hand
     branches = [(tx.gtid, bqual) for bqual in finished]
     if branches and (tx.has_pins or (commit and _guards(tx))):
-        yield from unpin_gen(branches, deadline_ms, context.forget)
+        yield unpin_request(branches)
     elif branches and commit:
         context.forget(branches)
     return waiting

@@ -20,12 +20,12 @@ from typing import NamedTuple, Protocol
 
 from coordlib.errors import CoordError
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Failure, OpGen, Request, StepResult, Together
+from coordlib.ops.request import Failure, OpGen, PiggybackedCommand, Request, StepResult, Together
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import BranchKey
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["HeldLock", "ServiceLocks", "loss_of", "pin_gen", "unpin_gen"]
+__all__ = ["HeldLock", "ServiceLocks", "loss_of", "pin_gen", "unpin_request"]
 
 
 class HeldLock(NamedTuple):
@@ -82,21 +82,12 @@ def pin_gen(
     return next((outcome.error for outcome in outcomes if isinstance(outcome, Failure)), None)
 
 
-def unpin_gen(
-    branches: Sequence[tuple[bytes, bytes]],
-    deadline_ms: int,
-    forget_later: Callable[[Sequence[tuple[bytes, bytes]]], None],
-) -> OpGen[None]:
+def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     """
-    Report to the cluster that `branches` have finished, so that the locks waiting for them can be granted again.
+    Return the request that reports `branches`, given as (gtid, bqual) pairs, as finished, so that their locks can pass on.
 
-    Each branch is a (gtid, bqual) pair. If the request fails, the branches are passed to `forget_later`.
+    There is no need to wait for it, because the release of the locks follows it in the same session. If that session ends
+    before the request is applied, `recovery.sweep_gen` removes the pins.
     """
-    request = Request(RequestKind.COMMAND, Transactions.forget.encode(branches), deadline_ms, to=ALL_HIGHEST)
-    is_reported = False
-    try:
-        (outcome,) = yield Together([request])
-        is_reported = not isinstance(outcome, Failure)
-    finally:
-        if not is_reported:
-            forget_later(branches)
+    body = Transactions.forget.encode(branches)
+    return PiggybackedCommand(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)

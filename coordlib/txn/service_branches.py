@@ -37,7 +37,7 @@ from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName, session_of
-from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_gen
+from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_request
 from coordlib.txn.participants import (
     LocalParticipant,
     Participant,
@@ -78,7 +78,6 @@ CHECK_CALLERS_AFTER_MS: Final = 1000
 """The age from which an unprepared branch's callers are checked, so that short transactions cost no queries."""
 
 ASK_EVERY_MS_MAX: Final = 5000
-UNPIN_MS: Final = 500
 
 Key = tuple[bytes, int]
 
@@ -498,8 +497,7 @@ class ServiceBranches:
         deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX
         waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
         if branch.has_pins and finished:
-            branches = [(branch.gtid, bqual) for bqual in finished]
-            yield from unpin_gen(branches, self._recovery.clock() + UNPIN_MS, self._recovery.forget)
+            yield unpin_request([(branch.gtid, bqual) for bqual in finished])
         return waiting, finished, heuristics
 
     # -- background work

@@ -19,6 +19,7 @@ import coordlib
 from coordlib.errors import DefiniteError, LockLost, NotHolder, TransactionAborted, TransactionConflict
 from coordlib.testing import Simulation
 from coordlib.txn.branches import PreparedBranch
+from coordlib.txn.locks import unpin_request
 from tests.contract.locks.test_locks import run_simulated
 from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch
 from tests.programs import service_of, until
@@ -373,6 +374,25 @@ def test_a_lock_on_any_shard_waits_for_the_branches(names: list[str]) -> None:
             slow.may_commit.set()
         with cluster.lock(names[0]):
             assert slow.rows == ["row"]
+
+
+@pytest.mark.parametrize("is_forget_lost", [False, True])
+@pytest.mark.parametrize("map_name", ["{x}-map", "{y}-map", "{z}-map"])
+def test_a_pin_on_any_shard_is_removed_by_forget_or_by_the_sweep(
+    map_name: str, is_forget_lost: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_forget_lost:
+        monkeypatch.setattr("coordlib.txn.commit.unpin_request", lambda branches: unpin_request([]))
+    with coordlib.local(shards=4) as cluster:
+        store = cluster.resource(Store("store"))
+        with cluster.lock("{x}"), cluster.transaction(timeout=60) as tx:
+            cluster.map(map_name)["k"] = 1
+            write(tx, store)
+        if is_forget_lost:
+            cluster._coordinator.agent.sweep()
+            cluster._coordinator.agent.sweep()  # a branch is only checked when it is seen for the second time
+            until(lambda: not states(cluster, "{x}"))
+        assert is_free(cluster, "{x}")
 
 
 @pytest.mark.parametrize("has_committed", [False, True])
