@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from itertools import pairwise
 from typing import Any
+
+import pytest
 
 from tests.unit.raft.harness import drain, make_node
 
@@ -12,7 +15,7 @@ HEDGE_TICKS = 4
 
 
 class Trio:
-    """A leader "a". Its follower "b" always answers before "c"."""
+    """A leader "a". Unless they have `delays`, its follower "b" always answers before "c"."""
 
     def __init__(self, **config: Any) -> None:
         self.nodes = {
@@ -21,8 +24,11 @@ class Trio:
         }
         self.leader = self.nodes["a"]
         self.heard: list[int] = []  # when "c" got a message
+        self.delays = dict.fromkeys("abc", 0)  # the ticks that a message takes to reach each node
+        self.inboxes: dict[str, deque[tuple[int, str, Any]]] = {name: deque() for name in "abc"}
         while not self.leader.commit_index:
             self.tick()
+        self.write()  # the followers race for the first entry
 
     def tick(self) -> None:
         now = self.leader.now + 1
@@ -32,12 +38,19 @@ class Trio:
             self.deliver()
 
     def deliver(self) -> None:
-        while sent := [(name, *item) for name, node in self.nodes.items() for item in drain(node)]:
-            for sender, receiver, message in sent:
-                if receiver == "c":
-                    self.heard.append(self.leader.now)
-                if receiver in self.nodes:
-                    self.nodes[receiver].step(sender, message)
+        now, is_quiet = self.leader.now, False
+        while not is_quiet:
+            is_quiet = True
+            for sender, node in self.nodes.items():
+                for receiver, message in drain(node):
+                    self.inboxes[receiver].append((now, sender, message))
+            for receiver, node in self.nodes.items():
+                inbox = self.inboxes[receiver]
+                while inbox and inbox[0][0] + self.delays[receiver] <= now:
+                    is_quiet = False
+                    if receiver == "c":
+                        self.heard.append(now)
+                    node.step(*inbox.popleft()[1:])
 
     def write(self) -> int:
         """Propose an entry in the next tick. Returns the ticks until its commit."""
@@ -68,6 +81,21 @@ def test_a_spare_follower_replaces_one_that_stalls() -> None:
     assert not any(trio.write() for _ in range(20))
 
 
+@pytest.mark.parametrize("pause", [0, 1, 4, 30])
+def test_the_faster_follower_takes_over_again_after_a_hiccup(pause: int) -> None:
+    trio = Trio()
+    trio.delays.update(b=2 * BATCH_TICKS, c=3)
+    while trio.leader.now < 50 * BATCH_TICKS:
+        trio.write()
+    assert trio.write() == 3
+    trio.delays["b"], recovered_at = 1, trio.leader.now
+    while trio.leader.now < recovered_at + 8 * BATCH_TICKS:
+        trio.write()
+        for _ in range(pause):
+            trio.tick()
+    assert {trio.write() for _ in range(100)} == {1}
+
+
 def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
     trio = Trio()
     trio.nodes["c"].wants_commits = True
@@ -79,7 +107,7 @@ def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
 
 
 def test_the_time_of_a_batch_counts_from_its_first_entry() -> None:
-    """So the spare follower is not woken together with the others, even if writes are rare."""
+    """So the spare follower is not woken together with the others, even after a pause."""
     trio = Trio()
     for _ in range(3 * BATCH_TICKS):
         trio.tick()
