@@ -74,6 +74,7 @@ _EVIDENCE: Final = struct.Struct(
 # SQLSTATE codes
 _INVALID_PARAMETER_VALUE: Final = "22023"
 _ACTIVE_SQL_TRANSACTION: Final = "25001"
+_INVALID_SAVEPOINT: Final = "3B001"
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_PREREQUISITE_STATE: Final = "55000"
@@ -170,10 +171,10 @@ class DriverConnection(Protocol):
         """Pass each of the application's statements to `observer`, which must not do I/O. None stops that."""
 
     def execute(self, sql: str) -> Flow[Rows]:
-        """Run statements without beginning a transaction, and return the rows of a query."""
+        """Send statements in one message without beginning a transaction, and return the rows of the last one."""
 
-    def begin(self, settings: str) -> Flow[None]:
-        """Begin a transaction with the connection's configured options, and run the SQL in `settings` inside it."""
+    def begin(self, sql: str) -> Flow[Rows]:
+        """Begin a transaction with the connection's configured options, and `execute` the statements in `sql` inside it."""
 
     def prepare(self, sql: str) -> Flow[None]:
         """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
@@ -247,10 +248,12 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
     # -- branches
 
     def enlist_managed(
-        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
-    ) -> PostgreSQLBranch:
+        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first_sql: str
+    ) -> tuple[PostgreSQLBranch, Rows]:
         """
         Begin a branch on a connection that a library such as SQLAlchemy manages.
+
+        `first_sql`, which may be empty, is sent in the same message. Return the branch and the rows that it selects.
 
         If the connection is already in a transaction, the branch continues it. In that case, the driver cannot be made to
         refuse `commit()` and `rollback()`.
@@ -258,8 +261,7 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         is_idle = self.wrap(connection).status == TransactionStatus.IDLE
         wrapped = self.wrap(connection, is_guarded=is_idle)
         branch = PostgreSQLBranch(self, wrapped, gtid, self.check_bqual(bqual), remaining_s)
-        self.run(branch.begin_gen(may_continue=True))
-        return branch
+        return branch, self.run(branch.begin_gen(first_sql, may_continue=True))
 
     def _start(
         self,
@@ -402,6 +404,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._system = 0
         self._timeline_sql = "NULL"
         self._gid = ""
+        self._deferred_sql = ""
         self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
         self._has_lost_lock = False
 
@@ -418,7 +421,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """Commit or roll back the prepared branch on a pooled connection, instead of the connection that prepared it."""
         raise NotImplementedError
 
-    def begin_gen(self, *, may_continue: bool = False) -> Flow[None]:
+    def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
         connection, name = self._connection, self.resource.name
         if connection.is_autocommit:
             raise UsageError(
@@ -439,13 +442,15 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 self._timeline_sql = _TIMELINE
             if not server.allows_prepared_statements:
                 connection.disable_prepared_statements()
-            yield from (connection.execute if continues else connection.begin)(self._settings(server))
+            sql = "; ".join(filter(None, [self._settings(server), first_sql]))
+            rows = yield from (connection.execute if continues else connection.begin)(sql)
         except BaseException as error:
             self._unwatch()
             if not isinstance(error, ConfigError):
                 connection.close()  # the transaction may have begun
             raise
         connection.observe(self._note_statement)
+        return rows
 
     def _note_statement(self, sql: bytes) -> None:
         if not self._is_keeping_locks and (statement := LockStatement.parse(sql)) and statement.releases:
@@ -464,6 +469,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             settings += f"; SET LOCAL transaction_timeout = {min(timeout_ms + 1000, 2**31 - 1)}"
         return settings
 
+    def _with_deferred(self, sql: str) -> str:
+        deferred, self._deferred_sql = self._deferred_sql, ""
+        return f"{deferred}; {sql}" if deferred else sql
+
     def _check_gen(self) -> Flow[bytes]:
         """
         Check that the application has not ended the branch's transaction, and that the transaction has not failed.
@@ -477,13 +486,15 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         problem = _PROBLEMS.get(self._connection.status)
         if problem is None:
-            query = _STATE_OF_BRANCH % (self._timeline_sql, self._remaining_ms())
+            query = self._with_deferred(_STATE_OF_BRANCH % (self._timeline_sql, self._remaining_ms()))
             try:
                 (row,) = yield from self._connection.execute(query)
             except self._connection.error_class as exc:
                 if sqlstate_of(exc).startswith(_REFUSALS):
                     self._connection.close()  # the next connection finds out which functions are still allowed
                 yield from self._rollback_unprepared_gen()
+                if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
+                    raise self._failure(_ENDED_IN_SQL) from exc
                 raise BranchFailed(f"the branch in {name!r} failed: {_text(exc)}") from exc
             setting, xid, timeline, _ = row
             if setting != self._setting:
@@ -493,6 +504,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             else:
                 return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16)) if xid else b""
         yield from self._rollback_unprepared_gen()
+        raise self._failure(problem)
+
+    def _failure(self, problem: str) -> BranchFailed:
+        name = self.resource.name
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
         if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
             failed.for_caller = HeuristicOutcome(
@@ -500,7 +515,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 gtid=self.gtid,
                 branches=[self.bqual.hex()],
             )
-        raise failed
+        return failed
 
     def _has_snapshot_gen(self) -> Flow[bool]:
         connection = self._connection
@@ -621,6 +636,10 @@ class PostgreSQLBranch(_Branch):
         self._is_detached = True
         return True
 
+    def defer(self, sql: str) -> None:
+        """Send `sql` with the first message of `keep_advisory_locks`, `prepare` or `commit_one_phase`."""
+        self._deferred_sql = sql
+
     def has_snapshot(self) -> bool:
         return self.resource.run(self._has_snapshot_gen())
 
@@ -642,7 +661,9 @@ class PostgreSQLBranch(_Branch):
         """
         self._is_keeping_locks = True
         try:
-            ((isolation, _),) = self.resource.run(self._connection.execute(_KEEP_ADVISORY_LOCKS))
+            ((isolation, _),) = self.resource.run(
+                self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS))
+            )
         except self._connection.error_class:
             self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
             return False
@@ -679,9 +700,9 @@ class PostgreSQLBranch(_Branch):
 class AsyncPostgreSQLBranch(_Branch, LoopBranch):
     """A transaction branch on an asynchronous PostgreSQL connection."""
 
-    def begin_gen(self, *, may_continue: bool = False) -> Flow[None]:
+    def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
         self._loop = asyncio.get_running_loop()
-        return super().begin_gen(may_continue=may_continue)
+        return super().begin_gen(first_sql, may_continue=may_continue)
 
     async def ahas_snapshot(self) -> bool:
         return await arun(self._has_snapshot_gen())

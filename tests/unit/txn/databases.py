@@ -210,7 +210,7 @@ class Maria(Database[MariaDB]):
         super().__init__()
 
     def connect(self, **options: Any) -> Any:
-        return pymysql.connect(**self.options, **options)
+        return pymysql.connect(**self.options | options)
 
     def make(self, name: str = "orders", **options: Any) -> MariaDB:
         return MariaDB(name, **{**self.options, "is_durable": False, **options})

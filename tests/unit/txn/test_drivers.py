@@ -43,7 +43,10 @@ def test_psycopg2_is_ready_for_an_ordinary_transaction_after_a_branch(
     adapter = adapter_for(postgres, "psycopg2", connect)
     with closing(connect()) as connection:
         connection.set_session(isolation_level="SERIALIZABLE")
-        branch = getattr(adapter, method)(connection, *names(adapter))
+        if method == "enlist":
+            branch = adapter.enlist(connection, *names(adapter))
+        else:
+            branch, _ = adapter.enlist_managed(connection, *names(adapter), "")
         assert sql(connection, "SHOW transaction_isolation") == [{"transaction_isolation": "serializable"}]
         sql(connection, INSERT, "a")
         for step in steps.split():
@@ -174,7 +177,7 @@ def test_a_server_that_refuses_a_function_commits_but_proves_less(
         adapter = adapter_for(db, driver, connect)
         for name, commit, expected in ("a", True, Finish.HAZARD), ("b", False, after_rollback):
             sql(connection, INSERT, name)  # the refusal must not spoil a transaction that has already begun
-            branch = adapter.enlist_managed(connection, *names(adapter))
+            branch, _ = adapter.enlist_managed(connection, *names(adapter), "")
             assert branch.prepare() is Vote.YES
             branch.detach()
             (found,) = adapter.prepared()

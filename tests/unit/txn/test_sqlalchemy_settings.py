@@ -210,3 +210,40 @@ def test_an_advisory_lock_around_a_provisional_commit_is_kept_until_the_real_one
         app.call(handler)
         assert sql(app.db.look, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
     assert sql(app.db.look, "SELECT pg_try_advisory_xact_lock(7), name FROM item") == [(True, "a")]
+
+
+def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an_advisory_lock(
+    app: Application,
+) -> None:
+    """The rollback of the final read is sent with the vote, and must not undo the vote's check for such locks."""
+
+    def handler() -> None:
+        with app.session() as session:
+            session.execute(text("SELECT pg_advisory_lock(7)"))
+            session.refresh(save(session, "a"))
+
+    with pytest.raises(TransactionAborted, match="advisory"), app.committing():
+        app.call(handler)
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_rollback_undoes_a_write_that_is_hidden_in_a_view(app: Application, is_last: bool) -> None:
+    sql(
+        app.db.look,
+        "CREATE FUNCTION tenant.write() RETURNS text LANGUAGE sql AS $$INSERT INTO item VALUES ('hidden') RETURNING name$$; "
+        "CREATE VIEW tenant.writer AS SELECT tenant.write()",
+    )
+    with app.committing(), app.session() as session:
+        session.execute(text("SELECT * FROM tenant.writer"))
+        session.rollback()
+        if not is_last:
+            save(session, "a")
+    assert app.db.rows() == ([] if is_last else ["a"])
+
+
+def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Application) -> None:
+    app.register(isolation_level="REPEATABLE READ")
+    with app.committing(), app.session() as session:
+        session.execute(text("LOCK TABLE tenant.item"))
+        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        assert session.scalar(text("SELECT name FROM item")) == "a"

@@ -90,7 +90,7 @@ def test_each_kind_of_transaction_and_its_log_entries(
 def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     cluster: coordlib.Cluster, postgres: Postgres, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
 ) -> None:
-    """A branch costs four messages, or three if it only reads. A session adds its savepoint and its provisional commit."""
+    """A branch costs four messages, or three if it only reads. A session adds its provisional commit."""
     steps: list[str] = []
     execute, caller = PsycopgConnection.execute, threading.current_thread()
 
@@ -117,7 +117,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     cluster.close()
     vote, is_orm = "PREPARE" if writes else "COMMIT", kind == "sqlalchemy"
     assert steps == [
-        *["BEGIN;", "answer", *["SAVEPOINT", "answer"] * is_orm] * 2,
+        *["BEGIN;", "answer"] * 2,
         *["SAVEPOINT" if writes else "RELEASE", "answer"] * 2 * is_orm,
         *["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"],
         *["COMMIT", "COMMIT", "answer", "answer"] * writes,

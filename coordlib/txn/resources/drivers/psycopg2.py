@@ -127,10 +127,11 @@ class _Psycopg2Connection:
             cursor.execute(sql)
             return [[_as_text(value) for value in row] for row in cursor] if cursor.description else []
 
-    def begin(self, settings: str) -> Flow[None]:
+    def begin(self, sql: str) -> Flow[Rows]:
         if self._is_guarded:
             self.driver.tpc_begin("coordlib")
-        yield self._query(settings)
+        rows: Rows = yield self._query(sql)
+        return rows
 
     def prepare(self, sql: str) -> Flow[None]:
         # The driver does not notice that the transaction has ended, so give it an empty one to roll back.

@@ -89,11 +89,11 @@ class PsycopgConnection:
 
         vars(cache)["maybe_add_to_cache"] = observe_and_add
 
-    def begin(self, settings: str) -> Flow[None]:
+    def begin(self, sql: str) -> Flow[Rows]:
         driver = self.driver
         if self._is_guarded:
             driver._tpc = _GUARD, False
-        yield from self.execute(f"{driver._get_tx_start_command().decode()}; {settings}")
+        return (yield from self.execute(f"{driver._get_tx_start_command().decode()}; {sql}"))
 
     def prepare(self, sql: str) -> Flow[None]:
         return self._end_with(sql)

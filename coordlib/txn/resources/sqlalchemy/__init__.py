@@ -44,6 +44,7 @@ from coordlib.txn.resources.sqlalchemy.pool import RegisteredEngine
 from coordlib.txn.resources.sqlalchemy.savepoints import MariaDBSavepoint, PostgreSQLSavepoint, Savepoint
 from coordlib.txn.resources.sqlalchemy.sessions import EnlistedSession, SessionListeners, listen_to_sessions
 from coordlib.txn.resources.sqlalchemy.sharing import SharedConnection
+from coordlib.txn.resources.sqlalchemy.statements import Statement
 from coordlib.txn.resources.watchdog import connect_in_time
 
 # isort: split
@@ -170,9 +171,8 @@ class _EngineResource(ResourceBase):
     # -- the engine's connections
 
     def savepoint_on(self, connection: Any) -> Savepoint:
-        dialect = self.sync_engine.dialect
-        if dialect.name == "postgresql":
-            return PostgreSQLSavepoint(self._adapter, connection, can_batch=dialect.driver != "asyncpg")
+        if self.sync_engine.dialect.name == "postgresql":
+            return PostgreSQLSavepoint(self._adapter, connection)
         return MariaDBSavepoint(self._adapter, connection)
 
     def _connect_outside_pool(self) -> Any:
@@ -360,8 +360,8 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         self.connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_on)
         self._enlisted: Any = None  # the Session or AsyncSession for `Transaction.enlist`
 
-    def _begin_on(self, savepoint: Savepoint) -> object:
-        self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s)
+    def _begin_on(self, savepoint: Savepoint, first: Statement) -> object:
+        self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
         return self._branch
 
     # -- the session for `Transaction.enlist`

@@ -7,7 +7,9 @@ The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spa
 from __future__ import annotations
 
 import asyncio
+import csv
 import inspect
+import io
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -23,6 +25,7 @@ from coordlib.txn.resources.sqlalchemy.internals import (
     asyncpg_fileno,
     await_only,
     begin_asyncpg,
+    copy_from_asyncpg,
     greenlet_spawn,
 )
 
@@ -171,24 +174,27 @@ class _AsyncpgConnection:
 
     def execute(self, sql: str) -> Flow[Rows]:
         with self._translating_errors():
-            if not sql.startswith(("SELECT", "SHOW")):
-                yield self.driver.execute(sql)
-                return []
-            rows: Rows = yield self._query(sql)
+            rows: Rows = yield self._exchange(sql)
             return rows
 
-    async def _query(self, sql: str) -> Rows:
-        if not self.driver.is_in_transaction():
-            # A query takes two messages, which a pooler could otherwise send to different server connections.
-            async with self.driver.transaction():
-                return await self._query(sql)
-        statement = await self.driver.prepare(sql, name="")  # an unnamed statement leaves nothing behind
-        return [[value or "" for value in row] for row in await statement.fetch()]
+    async def _exchange(self, sql: str) -> Rows:
+        earlier, separator, last = sql.rpartition("; ")
+        if last.startswith("SELECT"):
+            # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except COPY's.
+            output = await copy_from_asyncpg(
+                self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT (FORMAT csv)"
+            )
+            return [row or [""] for row in csv.reader(io.StringIO(output))]  # a single NULL is an empty line
+        if sql.startswith("SHOW"):
+            statement = await self.driver.prepare(sql, name="")  # an unnamed statement leaves nothing behind
+            return [[await statement.fetchval()]]
+        await self.driver.execute(sql)
+        return []
 
-    def begin(self, settings: str) -> Flow[None]:
+    def begin(self, sql: str) -> Flow[Rows]:
         with self._translating_errors():
             yield begin_asyncpg(self._adapted)
-            yield self.driver.execute(settings)
+        return (yield from self.execute(sql))
 
     def prepare(self, sql: str) -> Flow[None]:
         # Neither SQLAlchemy nor asyncpg notices that the transaction has ended, so give them an empty one to roll back.

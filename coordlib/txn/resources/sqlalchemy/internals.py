@@ -30,6 +30,7 @@ __all__ = [
     "connect_outside_pool",
     "connecting_through",
     "connections_of",
+    "copy_from_asyncpg",
     "greenlet_spawn",
     "has_custom_connections",
     "intercept_connecting",
@@ -222,6 +223,17 @@ def can_block(engine: Engine) -> bool:
 def begin_asyncpg(adapted: Any) -> Any:
     """Return an awaitable that begins a transaction at the engine's isolation level, as the first statement would."""
     return adapted._start_transaction()
+
+
+async def copy_from_asyncpg(connection: Any, sql: str) -> str:
+    """Run statements that end with COPY TO STDOUT, and return its output. The public methods accept no other statements."""
+    output = bytearray()
+
+    async def collect(chunk: bytes) -> None:
+        output.extend(chunk)
+
+    await connection._copy_out(sql, collect, None)
+    return output.decode(errors="replace")
 
 
 def asyncpg_fileno(connection: Any) -> int:

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol
 
 from coordlib.errors import UsageError
+from coordlib.txn.resources.common import Rows
 from coordlib.txn.resources.postgresql_base import PostgreSQLBase, TransactionStatus
 from coordlib.txn.resources.sqlalchemy.statements import Effect, Statement
 
@@ -29,6 +30,9 @@ _CHECK_CONSTRAINTS: Final = (
     "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
 )
 _IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user, session_user)"
+# Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
+_STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
+_STORED_IDENTITY: Final = "current_setting('coordlib.identity')"
 _IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
 # A savepoint gets a transaction id of its own when it first changes or locks a row.
 _HAS_NEW_WRITES: Final = (
@@ -43,10 +47,11 @@ _IS_CUSTOMIZED: Final = (
     "FROM pg_settings WHERE name = 'search_path'"
 )
 _HAS_DEFERRED_TRIGGERS: Final = (
-    "SELECT (EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
+    "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 )
 
 _LOCKS: Final = Effect.LOCKS | Effect.ADVISORY_LOCK
+_NEEDS_PLAIN_BEGIN: Final = Effect.UNDOES | Effect.SETS_TRANSACTION | Effect.LOCKS_TABLE  # see `before`
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), because they "
@@ -77,8 +82,8 @@ class Savepoint(Protocol):
     def adopt(self, effects: Effect) -> None:
         """Prepare to take over a database transaction that has had these effects, none of which is a write."""
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Any:
-        """Begin the adapter's branch on the connection, and return it."""
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+        """Begin the adapter's branch on the connection, and return it. The next call of `before` must be for `first`."""
 
     def before(self, statement: Statement) -> None:
         """Prepare for one of the application's statements. Raise `UsageError` if its settings could be wrong."""
@@ -89,7 +94,8 @@ class Savepoint(Protocol):
     def commit(self, effects: Effect) -> None:
         """Move the savepoint past statements that had these effects. After an error, call `rollback`."""
 
-    def rollback(self) -> None: ...
+    def rollback(self, *, is_urgent: bool) -> None:
+        """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
 
     def before_vote(self) -> None:
         """Raise `UsageError` if the real commit could have other effects than the provisional commits should have had."""
@@ -99,25 +105,23 @@ class Savepoint(Protocol):
 
 
 class PostgreSQLSavepoint:
-    """
-    The `Savepoint` of a PostgreSQL connection.
-
-    Args:
-        can_batch: Whether the driver returns the rows of a query that is sent together with other statements.
-    """
+    """The `Savepoint` of a PostgreSQL connection. It is set in the same message as BEGIN, and moved in a single message."""
 
     EXCLUSIVE: ClassVar[Effect] = Effect.NONE
 
-    def __init__(self, adapter: PostgreSQLBase, connection: Any, *, can_batch: bool) -> None:
-        self._can_batch = can_batch
+    def __init__(self, adapter: PostgreSQLBase, connection: Any) -> None:
         self._adapter = adapter
         self._dbapi_connection = connection
         self._connection = adapter.wrap(connection)
+        self._branch: Any = None
         self._is_set = False
+        self._owes_rollback = False
+        self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
         self._identity = ""  # the expected search path and role, or "" if they have to be read again
         self._changes = _SettingChanges()
         self._committed = Effect.NONE
         self._has_switched_tenant = False
+        self._has_unsafe_triggers = False
         self._has_earlier_settings = False  # they precede the savepoint, so nothing can undo them
         self._has_unknown_settings = False
 
@@ -143,26 +147,42 @@ class PostgreSQLSavepoint:
     def adopt(self, effects: Effect) -> None:
         self._has_earlier_settings = bool(effects & Effect.SETS) and self.is_in_transaction
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Any:
-        return self._adapter.enlist_managed(self._dbapi_connection, gtid, bqual, remaining_s)
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+        sql = "" if first.effects & _NEEDS_PLAIN_BEGIN else self._preamble(first)
+        self._branch, self._prefetched = self._adapter.enlist_managed(
+            self._dbapi_connection, gtid, bqual, remaining_s, sql
+        )
+        return self._branch
+
+    def _preamble(self, statement: Statement) -> str:
+        """Return the SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
+        values = [f"quote_nullable(current_setting('{name}', true))" for name, _ in statement.settings]
+        query = f"SELECT {', '.join([_IDENTITY, *values])}"
+        return query if self._is_set else f"{_SET}; {query}"
 
     def before(self, statement: Statement) -> None:
         if self._has_unknown_settings:
             raise UsageError(_UNKNOWN_SETTINGS)
+        if self._owes_rollback:
+            self.rollback(is_urgent=True)
         if statement.effects & Effect.UNDOES:
             self._changes.note_partial_rollback()
             return  # the transaction may have failed, in which case it accepts no other statement
         if not self._is_set and statement.effects == Effect.READS | Effect.SETS_TRANSACTION:
             return  # the isolation level cannot be changed inside a savepoint
+        if not self._is_set and statement.effects == Effect.READS | Effect.LOCKS_TABLE:
+            self._run(_SET)  # a query would take the snapshot before the lock is granted
+            self._is_set = True
+            return
         if self._identity and not statement.settings:
             return
-        names = [setting.name for setting in statement.settings]
-        columns = [_IDENTITY, *(f"quote_nullable(current_setting('{name}', true))" for name in names)]
-        identity, *values = self._run("" if self._is_set else _SET, f"SELECT {', '.join(columns)}")
+        identity, *values = (
+            self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
+        )
         self._is_set = True
         self._changes.is_uncertain |= self._identity not in ("", identity)
         self._changes.note(statement, values)
-        self._identity = "" if any(name in _IDENTITY_SETTINGS for name in names) else identity
+        self._identity = "" if any(name in _IDENTITY_SETTINGS for name, _ in statement.settings) else identity
 
     def has_new_writes(self) -> bool:
         return self._run(_HAS_NEW_WRITES) == ["true"]
@@ -172,19 +192,27 @@ class PostgreSQLSavepoint:
         if not self._is_set:
             return
         changes = self._changes
-        # The columns are evaluated from left to right, so the first one shows the settings before they are restored.
-        query = f"SELECT {', '.join([_IDENTITY, *changes.restorations()])}"
-        identity, *_ = self._run(_CHECK_CONSTRAINTS if effects & Effect.CHANGES else "", _MOVE, query)
-        if changes.restorations():
-            self._run(_MOVE)  # otherwise the next rollback would bring the local settings back
+        committed = self._committed | effects
+        has_switched = self._has_switched_tenant or (
+            bool(committed & Effect.CHANGES) and changes.may_select_tenant
+        )
+        restorations = ", ".join(changes.restorations())
+        identity, has_triggers = self._run(
+            _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
+            # Restore the settings before the savepoint moves, or the next rollback would bring them back.
+            f"{_STORE_IDENTITY}, {restorations}" if restorations else "",
+            _MOVE,
+            f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, {_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
+        )
         self._has_unknown_settings |= changes.is_uncertain or self._identity not in ("", identity)
-        self._committed |= effects
-        self._has_switched_tenant |= bool(self._committed & Effect.CHANGES) and changes.may_select_tenant
+        self._committed, self._has_switched_tenant = committed, has_switched
+        self._has_unsafe_triggers = has_triggers == "true"
         self._forget_changes()
 
-    def rollback(self) -> None:
+    def rollback(self, *, is_urgent: bool) -> None:
         self._has_unknown_settings |= self._has_earlier_settings
-        if self._is_set:
+        self._owes_rollback = self._is_set and not is_urgent
+        if self._is_set and is_urgent:
             self._run(_UNDO)
             self._forget_changes()
 
@@ -194,7 +222,9 @@ class PostgreSQLSavepoint:
         self._changes = _SettingChanges()
 
     def before_vote(self) -> None:
-        if self._has_switched_tenant and self._run(_HAS_DEFERRED_TRIGGERS) == ["true"]:
+        if self._owes_rollback:
+            self._branch.defer(_UNDO)
+        if self._has_unsafe_triggers:
             raise UsageError(
                 "the database has deferred constraint triggers, which would run without the search path, role or variables "
                 "that the session had when it committed. Make those triggers immediate"
@@ -206,9 +236,7 @@ class PostgreSQLSavepoint:
 
     def _run(self, *statements: str) -> list[str]:
         """Run the statements that are not empty, and return the row that the last one selects."""
-        for batch in [statements] if self._can_batch else [statements[:-1], statements[-1:]]:
-            if sql := "; ".join(filter(None, batch)):
-                rows = self._adapter.run(self._connection.execute(sql))
+        rows = self._adapter.run(self._connection.execute("; ".join(filter(None, statements))))
         return rows[0] if rows else []
 
 
@@ -275,6 +303,7 @@ class MariaDBSavepoint:
         self._connection = connection
         self._branch: Any = None
         self._has_moved = False
+        self._is_set = False  # it is set before the next statement, so the last commit costs nothing
         self._first_access = Effect.NONE  # the first plain read or lock since the savepoint
 
     def read_tenant(self) -> object:
@@ -290,16 +319,14 @@ class MariaDBSavepoint:
     def adopt(self, effects: Effect) -> None:
         self._connection.rollback()
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Any:
-        branch = self._branch = self._adapter.enlist(self._connection, gtid, bqual, remaining_s)
-        try:
-            self._run(_SET)
-        except BaseException:
-            branch.rollback()
-            raise
-        return branch
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+        self._branch = self._adapter.enlist(self._connection, gtid, bqual, remaining_s)
+        return self._branch
 
     def before(self, statement: Statement) -> None:
+        if not self._is_set:
+            self._run(_SET)  # a new savepoint replaces the one of the same name
+            self._is_set = True
         if statement.effects & _LOCKS:
             self._first_access = self._first_access or _LOCKS
         elif statement.effects in Effect.READS | Effect.MAY_WRITE | Effect.STREAMS:
@@ -315,12 +342,15 @@ class MariaDBSavepoint:
 
     def commit(self, effects: Effect) -> None:
         self._has_moved |= bool(effects & (Effect.CHANGES | Effect.LOCKS))
-        self._first_access = Effect.NONE
-        self._run(_SET if self._has_moved else _UNDO)  # a new savepoint replaces the one of the same name
+        if self._has_moved:
+            self._first_access, self._is_set = Effect.NONE, False
+        else:
+            self.rollback(is_urgent=True)
 
-    def rollback(self) -> None:
+    def rollback(self, *, is_urgent: bool) -> None:
         self._first_access = Effect.NONE
-        self._run(_UNDO)
+        if self._is_set:
+            self._run(_UNDO)
 
     def before_vote(self) -> None:
         pass
@@ -329,6 +359,5 @@ class MariaDBSavepoint:
         return True
 
     def _run(self, sql: str) -> None:
-        if self._branch is not None:
-            with self._connection.cursor() as cursor:
-                cursor.execute(sql)
+        with self._connection.cursor() as cursor:
+            cursor.execute(sql)

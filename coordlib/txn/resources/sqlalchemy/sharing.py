@@ -107,7 +107,7 @@ class SharedConnection:
 
     Args:
         savepoint_on: Returns a `Savepoint` for a DB-API connection.
-        begin: Begins the database branch on the connection of a `Savepoint`, and returns it.
+        begin: Begins the database branch on the connection of a `Savepoint`, given its first statement, and returns it.
 
     Attributes:
         pooled: The connection, or None before the first checkout and after `release`.
@@ -121,7 +121,7 @@ class SharedConnection:
         engine: Engine,
         lock: Callable[[], AbstractContextManager[object]],
         savepoint_on: Callable[[Any], Savepoint],
-        begin: Callable[[Savepoint], Any],
+        begin: Callable[[Savepoint, Statement], Any],
     ) -> None:
         self.pooled: PoolProxiedConnection | None = None
         self.failure: BaseException | None = None
@@ -249,7 +249,7 @@ class SharedConnection:
             if self._fresh is not None:
                 self._fresh.before(borrower, statement)
             if not self.is_held_by(borrower):
-                self._hand_to(borrower)
+                self._hand_to(borrower, statement)
             if statement.effects & Effect.LOCKS_TABLE and self._branch.has_snapshot():
                 raise UsageError(
                     "LOCK TABLE cannot protect a transaction that already has a snapshot. Use READ COMMITTED, or cluster.lock()"
@@ -264,10 +264,10 @@ class SharedConnection:
         if sqlstate_of(error) == _SERIALIZATION_FAILURE:
             self.fail(error)  # the application's own retry would read from the same snapshot, and fail again
 
-    def _hand_to(self, borrower: Borrower) -> None:
+    def _hand_to(self, borrower: Borrower, statement: Statement) -> None:
         self._configure_for(borrower)
         if self._branch is None:
-            self._branch = self._begin(self._savepoint)
+            self._branch = self._begin(self._savepoint, statement)
         holder = self._holder
         if holder is not None and holder.has_left:
             self._discard_leftovers(holder)
@@ -347,7 +347,9 @@ class SharedConnection:
             return
         try:
             if not (self._is_keeping_lock and self._has_committed_changes):
-                self._savepoint.rollback()
+                self._savepoint.rollback(
+                    is_urgent=borrower.effects != Effect.READS or self._error is not None
+                )
             elif self._error or borrower.effects & Effect.SETS_SESSION or self._has_written(borrower):
                 self.refuse(RELEASED_EARLY)
             else:
