@@ -127,3 +127,68 @@ def test_a_service_rolls_back_when_the_session_of_its_caller_ends(
         assert rows.log == ["rollback"]
 
     coordlib.testing.simulate(scenario, seeds=range(1), faults="none")
+
+
+@pytest.mark.parametrize("fate", ["killed", "cut off"])
+def test_a_pin_is_removed_although_its_session_ends_before_forget_arrives(
+    fate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows, commit = Store("rows"), StoreBranch.commit
+
+    def commit_and_lose_contact(branch: StoreBranch) -> None:
+        commit(branch)
+        sim.isolate("holder")
+
+    def holder(cluster: coordlib.Cluster) -> None:
+        cluster.lock("a").acquire()
+        with cluster.transaction() as tx:
+            tx.enlist(cluster.resource(rows)).append("row")
+            cluster.map("m")["k"] = 1
+
+    def successor(cluster: coordlib.Cluster) -> None:
+        assert cluster.lock("a").info().state == "finishing"
+        if fate == "killed":
+            cluster.resource(rows)  # otherwise it is left to the holder's own sweep
+        else:
+            sim.heal()
+        with cluster.lock("a", timeout=30):
+            assert rows.rows == ["row"]
+
+    monkeypatch.setattr(StoreBranch, "commit", commit_and_lose_contact)
+    with Simulation() as sim:
+        first = sim.start("holder", holder)
+        sim.run_until(lambda: first.is_done, seconds=5)
+        if fate == "killed":
+            sim.kill("holder")
+        sim.run(15)  # the session's TTL is 10 seconds
+        second = sim.start("successor", successor)
+        sim.run_until(lambda: second.is_done, seconds=40)
+
+
+def test_a_caller_finds_a_replacement_host_at_once_and_an_additional_one_within_a_second(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    hosts: dict[str, coordlib.Cluster] = {}
+
+    def host(cluster: coordlib.Cluster, name: str) -> None:
+        cluster.participant("who")(service_of(name=lambda: name))
+        hosts[name] = cluster
+
+    def caller(cluster: coordlib.Cluster) -> None:
+        who = cluster.service("who")
+        hosts["old"].host_services()
+        assert who.name() == "old"
+        hosts["new"].host_services()
+        hosts["old"].close()
+        assert who.name() == "new"
+        hosts["extra"].host_services()
+        time.sleep(1)
+        assert {who.name(), who.name()} == {"new", "extra"}
+
+    monkeypatch.setattr("coordlib.api.transactions.services.HOST_WAIT_SHARE", 0)
+    with Simulation() as sim:
+        for name in ("old", "new", "extra"):
+            sim.start(name, host, name)
+        sim.run(5)
+        application = sim.start("caller", caller)
+        sim.run_until(lambda: application.is_done, seconds=10)

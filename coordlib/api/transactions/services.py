@@ -72,6 +72,9 @@ RETRY_SECONDS_MAX: Final = 0.2
 HOST_WAIT_SHARE: Final = 0.5
 """The fraction of its remaining time that a call waits for a host to appear, for example while a web server reloads."""
 
+HOSTS_MAX_AGE_MS: Final = 1000
+"""How long a process reuses the list of a service's hosts, and therefore how long a new host may receive none of its calls."""
+
 _NAMES: Final = "_coordlib_service_names"  # an attribute of hosted classes
 
 
@@ -110,16 +113,37 @@ def new_execution() -> int:
     return EXECUTION_MIN + (int.from_bytes(os.urandom(8)) >> 3)
 
 
-class _RoundRobin:
-    """The component that spreads this process's calls over the hosts of each service."""
+class _HostDirectory:
+    """The component that caches the hosts of each service, and spreads this process's calls over them."""
 
     def __init__(self, node: Node) -> None:
+        self._node = node
         # Each process starts with a different host.
         self._start = zlib.crc32(b"%d" % node.driver.view.session_id)
         self._counters: dict[str, Iterator[int]] = {}
+        self._cache: dict[str, tuple[int, list[int]]] = {}  # service -> (expiry time, sessions of its hosts)
 
-    def next(self, service: str) -> int:
-        return next(self._counters.setdefault(service, itertools.count(self._start)))
+    def cached(self, service: str) -> list[int]:
+        """Return the sessions of the hosts in the order in which to try them, or an empty list if they must be fetched."""
+        expires_ms, hosts = self._cache.get(service, (0, []))
+        return self._rotate(service, hosts) if hosts and self._node.clock() < expires_ms else []
+
+    def fetch_gen(self, service: str) -> OpGen[list[int]]:
+        """Ask the cluster for the sessions of the hosts, and return them in the order in which to try them."""
+        expires_ms = self._node.clock() + HOSTS_MAX_AGE_MS
+        rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(service))
+        if not rows:
+            return []
+        hosts = [session for _, session, *_ in rows]
+        self._cache[service] = expires_ms, hosts
+        return self._rotate(service, hosts)
+
+    def invalidate(self, service: str) -> None:
+        self._cache.pop(service, None)
+
+    def _rotate(self, service: str, hosts: list[int]) -> list[int]:
+        first = next(self._counters.setdefault(service, itertools.count(self._start))) % len(hosts)
+        return hosts[first:] + hosts[:first]
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         pass
@@ -173,15 +197,18 @@ class _ServiceBase:
         """
         now = self._node.clock()
         give_up_ms = now + HOST_WAIT_SHARE * (deadline_ms - now)
+        directory = self._node.component(_HostDirectory)
         for attempt in itertools.count():
-            rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(self._name))
-            first = self._node.component(_RoundRobin).next(self._name) % len(rows) if rows else 0
-            for _, session, *_ in (*rows[first:], *rows[:first]):
+            cached = [] if attempt else directory.cached(self._name)
+            for session in cached or (yield from directory.fetch_gen(self._name)):
                 try:
                     return (yield from call_gen(session))
                 except ServiceUnreachable:  # certainly not delivered
+                    directory.invalidate(self._name)
                     if self._node.clock() >= deadline_ms:
                         raise  # the host may be fine
+            if cached:
+                continue  # other hosts may have replaced them
             if self._node.clock() >= give_up_ms:
                 break
             yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))

@@ -1,0 +1,156 @@
+"""
+The number of round trips and log entries that each of the main operations costs.
+
+Every application, member and database has a host of its own. Each message takes exactly half a round trip of simulated time,
+and nothing else takes any, so the duration of an operation counts the round trips that its caller has waited for.
+"""
+
+from __future__ import annotations
+
+import queue
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+import pytest
+
+import coordlib
+from coordlib.testing import Simulation
+from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
+from coordlib.txn.branches import Vote
+from tests.contract.transactions.test_transactions import Store, StoreBranch
+from tests.programs import service_of
+
+ONE_WAY_MS = 10
+NETWORK = NetworkProfile(
+    delay_ms_min=ONE_WAY_MS, delay_ms_mean=ONE_WAY_MS, delay_ms_max=ONE_WAY_MS, slow_chance=0
+)
+DISK = DiskProfile(write_ms_mean=0, write_ms_max=0, slow_chance=0)
+
+
+class Cost(NamedTuple):
+    round_trips: int
+    log_entries: int
+
+
+def wait_for_round_trips(count: int) -> None:
+    time.sleep(count * 2 * ONE_WAY_MS / 1000)
+
+
+class RemoteDatabase(Store):
+    """A resource that takes as many round trips as PostgreSQL does in tests/unit/txn/test_database_round_trips.py."""
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
+        wait_for_round_trips(1)
+        return RemoteBranch(self, gtid, bqual)
+
+    def insert(self, cluster: coordlib.Cluster) -> None:
+        cluster.current_transaction().enlist(self).append("row")
+        wait_for_round_trips(1)
+
+
+class RemoteBranch(StoreBranch):
+    def prepare(self) -> Vote:
+        wait_for_round_trips(2)
+        return super().prepare()
+
+    def commit(self) -> None:
+        wait_for_round_trips(1)
+        super().commit()
+
+
+class Shop:
+    """A caller and a callee, each with a database. The callee serves both HTTP and `cluster.service`."""
+
+    def __init__(self) -> None:
+        self.orders, self.stock = RemoteDatabase("orders"), RemoteDatabase("stock")
+
+    def serve(self, cluster: coordlib.Cluster) -> None:
+        self.headers, self.votes = queue.Queue[str](), queue.Queue[str]()
+        cluster.resource(self.stock)
+        cluster.participant("stock")(service_of(reserve=lambda: self.stock.insert(cluster)))
+        cluster.host_services()
+        while True:
+            with cluster.join_transaction(self.headers.get(), "reserve") as tx:
+                self.stock.insert(cluster)
+            self.votes.put(tx.vote)
+
+    def order_over_http(self, cluster: coordlib.Cluster, *, lock_inside: bool = False) -> None:
+        with cluster.transaction(), cluster.lock("x") if lock_inside else nullcontext():
+            self.orders.insert(cluster)
+            with cluster.export_transaction("reserve") as call:
+                wait_for_round_trips(1)
+                self.headers.put(call.header)
+                call.receive(self.votes.get())
+
+    def order_under_lock(self, cluster: coordlib.Cluster) -> None:
+        with cluster.lock("x"):
+            self.order_over_http(cluster)
+
+    def order_through_service(self, cluster: coordlib.Cluster) -> None:
+        with cluster.transaction():
+            self.orders.insert(cluster)
+            cluster.service("stock").reserve()
+
+    def cost_of(self, operation: Callable[[coordlib.Cluster], object]) -> Cost:
+        """Return the cost of the second call of `operation`. The first one fills the caches."""
+
+        def last_index() -> int:
+            assert sim.world.leader is not None
+            return int(sim.world.leader.kernel.status(0)["last_index"])
+
+        def measure(cluster: coordlib.Cluster) -> Cost:
+            cluster.resource(self.orders)
+            operation(cluster)
+            wait_for_round_trips(2)  # for the commands that it has sent in the background
+            began_ms, first_index = sim.world.now, last_index()
+            operation(cluster)
+            return Cost(round((sim.world.now - began_ms) / (2 * ONE_WAY_MS)), last_index() - first_index)
+
+        with Simulation() as sim:
+            sim.world.set_surroundings(NETWORK, DISK)
+            sim.start("callee", self.serve)
+            sim.run(5)
+            caller = sim.start("caller", measure)
+            sim.run_until(lambda: caller.is_done, seconds=10)
+        return Cost(*caller.result)
+
+
+def lock_and_unlock(cluster: coordlib.Cluster) -> None:
+    with cluster.lock("x"):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("operation", "cost"),
+    [
+        pytest.param(lambda cluster: cluster.ids().mint(), Cost(0, 0), id="id"),
+        pytest.param(lambda cluster: cluster.map("m").get("k"), Cost(1, 0), id="read"),
+        pytest.param(lambda cluster: cluster.map("m").put("k", 1), Cost(2, 1), id="put"),
+        pytest.param(lock_and_unlock, Cost(4, 2), id="lock"),
+    ],
+)
+def test_a_single_operation_has_its_documented_cost(operation: Any, cost: Cost) -> None:
+    assert Shop().cost_of(operation) == cost
+
+
+def test_a_transaction_over_http_takes_14_round_trips() -> None:
+    shop = Shop()
+    assert shop.cost_of(shop.order_over_http) == Cost(14, 1)
+    assert shop.orders.rows == shop.stock.rows == ["row", "row"]
+
+
+def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
+    shop = Shop()
+    assert shop.cost_of(shop.order_through_service) == Cost(15, 1)
+    assert shop.orders.rows == shop.stock.rows == ["row", "row"]
+
+
+@pytest.mark.parametrize("place", ["around", "inside"])
+def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
+    """The three additional entries are the acquisition, FORGET and the release. The last two travel together."""
+    shop = Shop()
+    order = shop.order_under_lock if place == "around" else partial(shop.order_over_http, lock_inside=True)
+    assert shop.cost_of(order) == Cost(14 + 4, 1 + 3)
