@@ -80,10 +80,16 @@ docs: $(VENV)/.extra-docs
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build --strict
 	@echo "Open build/site/index.html"
 
-# A client beside etcd, in about 12 minutes. Needs installed etcd and PostgreSQL. See docs/start/comparison.md.
-# ARGS="put lock" measures only these; ARGS=--publish writes the figures into README.md and docs/.
-bench: $(STAMP)
-	@$(PY) -m benchmarks $(ARGS)
+# A client beside etcd, in about 15 minutes. Needs installed etcd and PostgreSQL. See docs/start/comparison.md.
+# ARGS="put lock" measures only these; ARGS=--publish runs three times, and writes the figures into README.md and docs/.
+# It prefers the system's Python, because distributions optimise their builds and pyenv by default does not.
+SYSTEM_PYTHON = $(shell PATH=$$(getconf PATH) command -v python3)
+BENCH_PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
+	&& echo $(SYSTEM_PYTHON) || echo $(PYTHON))
+BENCH_VENV = build/bench-$(subst /,-,$(BENCH_PYTHON))
+bench:
+	@$(MAKE) --silent PYTHON=$(BENCH_PYTHON) VENV=$(BENCH_VENV) $(BENCH_VENV)/.extra-test
+	@$(BENCH_VENV)/bin/python -m benchmarks $(ARGS)
 
 # A mixed load at a modest rate. Fails unless the memory, descriptors and disk of each member level off.
 # Writes build/soak.svg. ARGS=--publish writes the plot of docs/operate/sizing.md instead.

@@ -4,6 +4,7 @@ same work.
 
     measurements  the rows of the table, and the rounds in which the two sides alternate
     stage         servers and worker processes on the loopback interface
+    network       a relay that adds a round-trip time between those processes
     clients       the same operations for coordlib and for etcd
     transfers     a transaction across two databases, with coordlib and by hand
     shop          an order across two web services, with coordlib and by hand

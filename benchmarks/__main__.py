@@ -8,6 +8,7 @@ import platform
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from pathlib import Path
 from time import monotonic, strftime
@@ -20,13 +21,28 @@ from coordlib.errors import CoordError
 ROUNDS: Final = 7
 """The number of rounds. If both sides are equally fast, one of them wins every round by chance in only 1 of 64 runs."""
 
+PUBLISHED_RUNS: Final = 3
+
+
+def _python_build() -> str:
+    """Describe how this interpreter was built, because an unoptimised one slows coordlib down more than it does etcd."""
+    arguments = sysconfig.get_config_var("CONFIG_ARGS") or ""
+    if options := [option for option in ("--enable-optimizations", "--with-lto") if option in arguments]:
+        return f"configured with {' '.join(options)}"
+    if "deb_system" in sysconfig.get_scheme_names():
+        return "the Debian package, built with PGO and LTO"  # it reports the options of its shared library instead
+    return "not optimised: configured without --enable-optimizations"
+
 
 def _conditions() -> str:
     try:
         etcd = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
     except FileNotFoundError:
         etcd = "missing"
-    cores, python = len(os.sched_getaffinity(0)), platform.python_version()
+    cores, python = (
+        len(os.sched_getaffinity(0)),
+        f"{platform.python_version()} ({platform.python_compiler()}, {_python_build()})",
+    )
     return (
         f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, etcd {etcd}."
     )
@@ -43,7 +59,11 @@ def _options() -> argparse.Namespace:
         action="store_true",
         help="run one short round with few clients; the figures are not reliable",
     )
-    mode.add_argument("--publish", action="store_true", help=f"write the figures into {' and '.join(PAGES)}")
+    mode.add_argument(
+        "--publish",
+        action="store_true",
+        help=f"run {PUBLISHED_RUNS} times, and write the figures into {' and '.join(PAGES)}",
+    )
     parser.add_argument(
         "--dir", default="/var/tmp", help="the directory for the servers' files, on the disk to measure"
     )
@@ -56,15 +76,10 @@ def _options() -> argparse.Namespace:
     return options
 
 
-def main() -> int:
-    """Run the measurements and print their rows. If one fails, run the others anyway and return exit code 1."""
-    options, began = _options(), monotonic()
-    tempfile.tempdir = options.dir
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
-    names = options.names or [name for name, each in MEASUREMENTS.items() if not each.is_on_request]
-    report, failed, peer = Report(_conditions()), [], ""
-    print(report.conditions, flush=True)
-    for name in names:
+def _run(report: Report, options: argparse.Namespace) -> list[str]:
+    """Run each measurement once, print its rows and add them to `report`. Return the names of those that failed."""
+    failed, peer = [], ""
+    for name in options.names or MEASUREMENTS:
         measurement = MEASUREMENTS[name]
         if peer != (peer := measurement.peer):
             print(f"\n{heading(peer)}", flush=True)
@@ -76,8 +91,19 @@ def main() -> int:
             continue
         print(*report.rows([name]), sep="\n", flush=True)
         report.write(options.out / "bench.json")
-        if options.publish:
-            report.publish()
+    return failed
+
+
+def main() -> int:
+    """Run the benchmark. If a measurement fails, run the others anyway and return exit code 1."""
+    options, began, conditions = _options(), monotonic(), _conditions()
+    tempfile.tempdir = options.dir
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
+    print(conditions, flush=True)
+    reports = [Report(conditions) for _ in range(PUBLISHED_RUNS if options.publish else 1)]
+    failed = [name for report in reports for name in _run(report, options)]
+    if options.publish:
+        Report.summarising(reports).publish()
     print("\nThe spread is the range of the rounds' ratios. If it includes 1, the row is a tie.")
     print(f"Took {monotonic() - began:.0f} s. The plot is {os.path.relpath(options.out / 'bench.svg')}")
     if failed:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cached_property
 from importlib import import_module
 from itertools import count
 from time import sleep
@@ -28,6 +29,7 @@ LONG_LEASE_SECONDS: Final = 3600
 OUTAGE_TIMEOUT_SECONDS: Final = 0.1
 """The timeout for an etcd put during a failover. Without it, etcd waits 7 s for a put that was sent to the dead leader."""
 
+_QUEUE: Final = {"key": b"queue/", "range_end": b"queue0"}
 _names: Final = (f"lock-{os.getpid()}-{number}" for number in count())
 
 
@@ -58,6 +60,9 @@ class Coordlib:
     def lock(self, _: int) -> None:
         with self._cluster.lock(next(_names)):
             pass
+
+    def contended_lock(self) -> AbstractContextManager[object]:
+        return self._cluster.lock("contended")
 
     def lock_without_wait(self, _: int) -> None:
         lock = self._cluster.lock(next(_names))
@@ -142,11 +147,36 @@ class Etcd:
 
     lock_without_wait = lock
 
+    @contextmanager
+    def contended_lock(self) -> Iterator[None]:
+        """
+        Hold a fair lock: add a key to the queue, and wait until all earlier keys have been deleted.
+
+        etcd's own lock service would be much slower, because it starts a new watch for each wait, which can take 100 ms.
+        """
+        rpc, deletions, key = self._rpc, self._queue_deletions, _QUEUE["key"] + next(_names).encode()
+        read = rpc.RequestOp(request_range=rpc.RangeRequest(**_QUEUE, keys_only=True))
+        join = rpc.RequestOp(request_put=rpc.PutRequest(key=key, lease=self._lease))
+        queue = self._kv.Txn(rpc.TxnRequest(success=[read, join])).responses[0].response_range
+        ahead = {each.key for each in queue.kvs}
+        while ahead:
+            ahead -= {event.kv.key for event in next(deletions).events}
+        yield
+        self._kv.DeleteRange(rpc.DeleteRangeRequest(key=key))
+
+    @cached_property
+    def _queue_deletions(self) -> Iterator[Any]:
+        return self._start_watch(**_QUEUE, filters=["NOPUT"])
+
+    def _start_watch(self, **options: object) -> Iterator[Any]:
+        request = self._rpc.WatchRequest(create_request=self._rpc.WatchCreateRequest(**options))
+        responses: Iterator[Any] = self._rpc.WatchStub(self._channel).Watch(iter([request]))
+        next(responses)  # confirms that the watch was created
+        return responses
+
     def watch(self, on_change: Callable[[bytes], None]) -> None:
         """Call `on_change` with each new value of the first key."""
-        request = self._rpc.WatchRequest(create_request=self._rpc.WatchCreateRequest(key=_key(0).encode()))
-        responses = self._rpc.WatchStub(self._channel).Watch(iter([request]))
-        next(responses)  # confirms that the watch was created
+        responses = self._start_watch(key=_key(0).encode())
 
         def follow() -> None:
             for response in responses:

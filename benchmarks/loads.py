@@ -13,7 +13,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
+from itertools import count, pairwise
 from queue import SimpleQueue
 from time import monotonic, process_time, sleep, thread_time
 from typing import Any, Final
@@ -24,6 +24,8 @@ Figures = list[float]
 
 CALLS_PER_SECOND: Final = 100
 """The rate at which a paced load starts calls."""
+HOLD_SECONDS: Final = 0.01
+"""How long a contended lock is held, which gives the previous holder time to join the queue again."""
 _TIME: Final = struct.Struct("d")
 
 
@@ -97,6 +99,25 @@ async def in_tasks(client: object, operation: str, tasks: int, seconds: float) -
 
     await asyncio.gather(*(work() for _ in range(tasks)))
     return [next(numbers) / (monotonic() - start)]
+
+
+def hold_in_turns(client: Any, turns: int) -> list[tuple[float, float]]:
+    """Take the contended lock `turns` times, and return the monotonic times at which each block began and ended."""
+    spans = []
+    for _ in range(turns):
+        with client.contended_lock():
+            began = monotonic()
+            sleep(HOLD_SECONDS)
+            spans.append((began, monotonic()))
+    return spans
+
+
+def hand_over_times(spans: Iterable[tuple[float, float]]) -> Figures:
+    """Return the percentiles of the gaps between the blocks of all holders. Raise RuntimeError if two blocks overlap."""
+    gaps = [began - ended for (_, ended), (began, _) in pairwise(sorted(spans))]
+    if min(gaps) < 0:
+        raise RuntimeError("two clients held the contended lock at the same time")
+    return percentiles(gaps)
 
 
 def put_in_outage(client: Any) -> None:

@@ -10,15 +10,15 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from time import monotonic, sleep
 from typing import Final
 
 from benchmarks import loads
 from benchmarks.loads import Figures
+from benchmarks.network import ROUND_TRIP_SECONDS
 from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, Worker, cpu_seconds
-from coordlib.testing.databases import PostgreSQLServer
 
 __all__ = ["MEASUREMENTS", "Measurement", "Rounds"]
 
@@ -58,6 +58,7 @@ class Measurement:
         unit: "s" for a time, "/s" for a rate, or "%" for a share of one core.
         takes_turns: If False, one side runs all its rounds before the other, because together they would overload two
             cores. Each side then starts its processes in its first round.
+        has_latency: Whether every connection to a server has the round-trip time of `network`.
     """
 
     titles: Sequence[str]
@@ -66,7 +67,12 @@ class Measurement:
     unit: str = "s"
     peer: str = "etcd"
     takes_turns: bool = True
-    is_on_request: bool = False
+    has_latency: bool = False
+
+    def with_latency(self) -> Measurement:
+        """Return this measurement's first row as it is measured over a network."""
+        title = f"{self.titles[0]}, {ROUND_TRIP_SECONDS * 1000:g} ms network"
+        return replace(self, titles=[title], has_latency=True)
 
     def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
         """Run the measurement, and return the results of each row, keyed by its title."""
@@ -74,6 +80,8 @@ class Measurement:
         results = {title: [[0.0, 0.0] for _ in range(rounds)] for title in self.titles}
         for places in [(0, 1)] if self.takes_turns else [(0,), (1,)]:
             with Stage(is_quick=is_quick) as stage:
+                if self.has_latency:
+                    stage.add_latency()
                 sides = self.sides(stage)
                 for place in places if seconds else ():
                     sides[place](min(seconds, WARM_UP_SECONDS))
@@ -129,6 +137,15 @@ def _watch(stage: Stage) -> list[Side]:
         return one_round
 
     return [side(servers) for servers in _both(stage)]
+
+
+def _hand_over(stage: Stage) -> list[Side]:
+    def one_round(holders: list[Worker], seconds: float) -> Figures:
+        for holder in holders:
+            holder.begin(loads.hold_in_turns, round(seconds / loads.HOLD_SECONDS / len(holders)))
+        return loads.hand_over_times(span for holder in holders for span in holder.answer())
+
+    return [partial(one_round, stage.workers(each.connect, each.connect)) for each in _both(stage)]
 
 
 def _idle_clients(stage: Stage) -> list[Side]:
@@ -188,9 +205,7 @@ def _transfers(threads: int, stage: Stage, *, has_etcd: bool = False) -> list[Si
     # Imported here, because only these workers should load psycopg.
     from benchmarks.transfers import ByHand, InTransaction, create_accounts
 
-    dsns = [
-        stage.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=100)).dsn() for _ in "ab"
-    ]
+    dsns = [stage.start_postgresql() for _ in "ab"]
     for dsn in dsns:
         create_accounts(dsn)
     address = CoordlibServers(stage).address
@@ -212,7 +227,7 @@ def _with_p99(title: str) -> list[str]:
     return [title, f"{title}, p99"]
 
 
-MEASUREMENTS: Final = {
+_ON_LOOPBACK: Final = {
     "put": Measurement(_with_p99("Put"), _calls(loads.in_loop, "put")),
     **{
         f"put-{scene.__name__}": Measurement(_with_p99(title), partial(_scene, scene, "put"), seconds)
@@ -230,6 +245,7 @@ MEASUREMENTS: Final = {
     "lock-no-wait": Measurement(
         ["Lock; only etcd waits for the unlock"], _calls(loads.in_loop, "lock_without_wait"), 1
     ),
+    "hand-over": Measurement(["Hand over a contended lock"], _hand_over, 0.8),
     "tasks": Measurement(["64 puts in flight, asyncio"], _calls(loads.in_tasks, "put", 64), unit="/s"),
     "threads": Measurement(["64 puts in flight, threads"], _calls(loads.in_threads, "put", 64), unit="/s"),
     "watch": Measurement(["From a put to its watcher"], _watch),
@@ -244,24 +260,25 @@ MEASUREMENTS: Final = {
     "failover": Measurement(["From kill -9 of the leader to the next put"], _failover, 0),
     "script": Measurement(["A script that takes one lock"], _scripts, 0.7),
     "imports": Measurement(["That script, and importing zmq and cbor2"], _imports, 0.7, peer="imports"),
-    "transfer-etcd": Measurement(
-        ["Two PostgreSQL, with a replicated decision"], partial(_transfers, 1, has_etcd=True)
-    ),
+    "transfer-etcd": Measurement(["Two PostgreSQL and a decision"], partial(_transfers, 1, has_etcd=True)),
     "transfers-etcd": Measurement(
-        ["Two PostgreSQL, replicated decision, 8 threads"], partial(_transfers, 8, has_etcd=True), unit="/s"
+        ["Two PostgreSQL and a decision, 8 threads"], partial(_transfers, 8, has_etcd=True), unit="/s"
     ),
     "transfer": Measurement(["Transaction over two PostgreSQL"], partial(_transfers, 1), peer="by hand"),
     "transfers": Measurement(
         ["Transactions over two PostgreSQL, 8 threads"], partial(_transfers, 8), unit="/s", peer="by hand"
     ),
-    "shop": Measurement(
-        ["Order over two web services"], partial(_orders, "by-hand"), peer="by hand", is_on_request=True
+    "shop-by-hand": Measurement(
+        ["Order, against two-phase commit by hand"], partial(_orders, "by-hand"), peer="by hand"
     ),
-    "shop-plain": Measurement(
-        ["That order, and two plain commits"],
-        partial(_orders, "plain"),
-        peer="not atomic",
-        is_on_request=True,
-    ),
+    "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="not atomic"),
+}
+
+MEASUREMENTS: Final = {
+    **_ON_LOOPBACK,
+    **{
+        f"{name}-network": _ON_LOOPBACK[name].with_latency()
+        for name in ("put", "get", "lock", "hand-over", "transfer-etcd")
+    },
     "control": Measurement(["Put, the same code on both sides"], _control, peer="coordlib"),
 }

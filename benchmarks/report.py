@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Final, Self
@@ -22,8 +23,12 @@ __all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = ("README.md", "docs/start/comparison.md")
 RECORD: Final = ROOT / "docs/assets/comparison.json"
-SUMMARY: Final = ("put", "lock", "tasks", "watch", "ids", "failover", "transfer-etcd", "transfer")
-"""The measurements whose first row appears in the README."""
+SUMMARY: Final = (
+    *("lock", "shop", "ids"),
+    *("lock-network", "hand-over-network", "transfer-etcd-network", "put-network", "get-network"),
+    *("put", "tasks", "watch", "failover", "transfer-etcd", "transfer"),
+)
+"""The measurements whose first row appears in the README, beginning with the three main uses."""
 
 _LINE: Final = "{:47} {:>9} {:>10} {:>7} {:>14}  {}"
 _COLOURS: Final = {"better": "#00897b", "tie": "#78858c", "-": "#78858c", "worse": "#e8710a"}
@@ -84,20 +89,29 @@ class Row:
         return _LINE.format(self.title, *self.cells())
 
 
-def _markdown(head: Sequence[str], rows: Iterable[Row], columns: Sequence[int]) -> str:
-    lines = [["", *head], ["---", *["---:"] * len(head)]]
+def _with_range(values: Sequence[float], show: Callable[[float], str]) -> str:
+    """Format the median of `values` followed by their range, as in "1.2 ms (1.1 to 1.4)"."""
+    middle, low, high = map(show, (median(values), min(values), max(values)))
+    unit = middle.lstrip("0123456789.,<")
+    return middle if low == high else f"{middle} ({low.removesuffix(unit)} to {high.removesuffix(unit)})"
+
+
+def _markdown(rows: Iterable[Row]) -> str:
+    lines = [["", "coordlib", "etcd", "ratio", "coordlib is"], ["---", *["---:"] * 4]]
     for row in rows:
-        cells = row.cells()
+        ours, theirs = (
+            _with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True)
+        )
         if row.peer != "etcd":
-            cells[1] = f"{row.peer}: {cells[1]}"
-        lines.append([row.title, *(cells[column] for column in columns)])
+            theirs = f"{row.peer}: {theirs}"
+        lines.append([row.title, ours, theirs, _with_range(row.ratios, _ratio), row.verdict])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 @dataclass
 class Report:
     """
-    The results of a benchmark run.
+    The results of a benchmark run, or the summary of several.
 
     Attributes:
         conditions: A sentence that describes the machine, the versions and the date.
@@ -111,6 +125,16 @@ class Report:
     def read(cls, path: Path) -> Self:
         return cls(**json.loads(path.read_text("utf-8")))
 
+    @classmethod
+    def summarising(cls, runs: Sequence[Report]) -> Self:
+        """Return a report that has one round for each of `runs`, made of that run's medians."""
+        rounds = {
+            title: [[median(side) for side in zip(*run.rounds[title], strict=True)] for run in runs]
+            for title in runs[0].rounds
+            if all(title in run.rounds for run in runs)
+        }
+        return cls(runs[0].conditions, rounds)
+
     def rows(self, names: Iterable[str] = MEASUREMENTS) -> list[Row]:
         """Return the rows of the named measurements, omitting any that have no results."""
         return [
@@ -122,11 +146,7 @@ class Report:
 
     def _blocks(self) -> Mapping[str, str]:
         summary = [row for name in SUMMARY for row in self.rows([name])[:1]]
-        head = ["coordlib", "etcd", "ratio", "spread", "coordlib is"]
-        return {
-            "summary": _markdown([*head[:2], head[4]], summary, (0, 1, 4)),
-            "table": _markdown(head, self.rows(), range(5)),
-        }
+        return {"summary": _markdown(summary), "table": _markdown(self.rows())}
 
     def fill(self, page: str) -> str:
         """Return the text of `page` with its generated tables replaced by these results."""

@@ -17,14 +17,18 @@ from typing import Any, Final
 
 import coordlib
 from benchmarks.clients import AsyncCoordlib, AsyncEtcd, Coordlib, Etcd
-from coordlib.testing.etcd import EtcdCluster
-from coordlib.testing.ports import free_endpoints
+from benchmarks.network import Echo, Relay, ping
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.testing.etcd import EtcdCluster, EtcdServer, etcd_command, free_ports
+from coordlib.testing.ports import free_port
 from coordlib.wire.keys import generate_secret
 from examples.demo.hosts import kill_member, member_pids
 
 __all__ = ["CoordlibServers", "EtcdServers", "Servers", "Stage", "Worker", "cpu_seconds", "peak_memory_mb"]
 
 ANSWER_SECONDS_MAX: Final = 90
+CALIBRATION_ROUNDS: Final = 3
+CALIBRATION_SECONDS: Final = 0.2
 
 
 def cpu_seconds(pid: int) -> float:
@@ -100,6 +104,27 @@ class Stage(ExitStack):
         super().__init__()
         self.is_quick = is_quick
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordlib-bench-")))
+        self._relay: Worker | None = None
+
+    def add_latency(self) -> None:
+        """Add `network.ROUND_TRIP_SECONDS` to all connections to the servers that are started from now on."""
+        self._relay, echo = self.workers(Relay, Echo)
+        port = echo.call(Echo.port)
+        ports = port, self.public_port(port)
+        for _ in range(CALIBRATION_ROUNDS):
+            direct, relayed = (ping(each, CALIBRATION_SECONDS)[0] for each in ports)
+            self._relay.call(Relay.calibrate, relayed - direct)
+
+    def public_port(self, port: int) -> int:
+        """Return the port through which other processes reach the server that listens on `port`."""
+        return port if self._relay is None else int(self._relay.call(Relay.expose, port))
+
+    def start_postgresql(self) -> str:
+        """Start a PostgreSQL server that syncs its writes, and return its connection string."""
+        server = self.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=100))
+        if self._relay is None:
+            return server.dsn()
+        return f"{server.dsn()} host=127.0.0.1 port={self._relay.call(Relay.expose, server.socket)}"
 
     def workers(self, *makers: Callable[[], object]) -> list[Worker]:
         """Start a worker for each function in `makers`, concurrently, and wait until all of them are ready."""
@@ -133,14 +158,18 @@ class CoordlibServers:
     """
 
     def __init__(self, stage: Stage) -> None:
-        members, secret = free_endpoints(["n1", "n2", "n3"]), generate_secret(os.urandom)
+        ports, secret = {name: free_port() for name in ("n1", "n2", "n3")}, generate_secret(os.urandom)
+        members = {name: f"tcp://127.0.0.1:{stage.public_port(port)}" for name, port in ports.items()}
         parent = Path(tempfile.mkdtemp(dir=stage.directory))
         self.directories = {name: parent / name for name in members}
         starts = []
         for name, directory in self.directories.items():
             stage.callback(kill_member, directory)
+            bind = f"tcp://127.0.0.1:{ports[name]}"
             starts.append(
-                partial(_start_member, node=name, members=members, secret=secret, data_dir=directory)
+                partial(
+                    _start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory
+                )
             )
         self.applications = dict(zip(members, stage.workers(*starts), strict=True))
         self.address: dict[str, Any] = {
@@ -165,11 +194,26 @@ class CoordlibServers:
         return killed
 
 
+class _StagedEtcdCluster(EtcdCluster):
+    """An `EtcdCluster` whose servers are reached through their public ports, both by clients and by each other."""
+
+    def __init__(self, stage: Stage) -> None:
+        peer_ports = free_ports(3)
+        public_ports = [stage.public_port(port) for port in peer_ports]
+        self.servers = []
+        for number, peer_port in enumerate(peer_ports):
+            client_port = free_port()
+            command = etcd_command(number, "data", public_ports, f"http://127.0.0.1:{client_port}")
+            command.append(f"--listen-peer-urls=http://127.0.0.1:{peer_port}")  # overrides the public port
+            address = f"127.0.0.1:{stage.public_port(client_port)}"
+            self.servers.append(EtcdServer(command, address, free_port(), str(stage.directory)))
+
+
 class EtcdServers:
     """Three etcd servers with default settings. Clients connect to the leader, which gives etcd its best results."""
 
     def __init__(self, stage: Stage) -> None:
-        self._cluster = stage.enter_context(EtcdCluster(directory=str(stage.directory)))
+        self._cluster = stage.enter_context(_StagedEtcdCluster(stage))
         self._leader = self._cluster.leader()
         follower = next(server for server in self._cluster.servers if server is not self._leader)
         self.connect = partial(Etcd, self._leader.address)

@@ -16,7 +16,7 @@ from benchmarks import loads
 from benchmarks.clients import AsyncEtcd, Etcd
 from benchmarks.measurements import MEASUREMENTS, Measurement
 from benchmarks.report import PAGES, RECORD, ROOT, Report, Row
-from benchmarks.stage import Stage
+from benchmarks.stage import CoordlibServers, Stage
 from tests.etcd.servers import servers
 
 TITLES = [title for measurement in MEASUREMENTS.values() for title in measurement.titles]
@@ -59,6 +59,26 @@ def test_the_sides_warm_up_and_then_take_turns() -> None:
     assert rounds == {"a": [[1, 2], [1, 2]], "b": [[10, 20], [10, 20]]}
 
 
+def test_published_figures_are_the_median_and_the_range_of_the_runs() -> None:
+    runs = [Report("", {"Put": [[0.1, 2], [middle, 2], [99, 2]]}) for middle in (3, 8, 4)]
+    page = Report.summarising(runs).fill("<!-- measured: table --><!-- end -->")
+    assert "| Put | 4 s (3 to 8) | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
+
+
+def test_hand_overs_are_not_timed_if_the_lock_had_two_holders() -> None:
+    assert loads.hand_over_times([(0, 1), (6, 7), (3, 4)]) == [2, 2]
+    with pytest.raises(RuntimeError, match="at the same time"):
+        loads.hand_over_times([(0, 2), (1, 3)])
+
+
+@pytest.mark.slow
+def test_a_cluster_forms_and_grants_a_lock_behind_the_relay() -> None:
+    with Stage() as stage:
+        stage.add_latency()
+        (client,) = stage.workers(CoordlibServers(stage).connect)
+        assert len(client.call(loads.hold_in_turns, 2)) == 2
+
+
 def test_every_row_fits_into_100_columns_and_is_in_the_plot() -> None:
     report = Report("", {title: [[12_345, 1000], [12_345, 1001]] for title in TITLES})
     assert len(report.rows()) == len(report.rounds)
@@ -90,4 +110,6 @@ def test_the_operations_work_in_etcd() -> None:
         watcher.kill()  # the next values are no times
         for operation in ("put", "get", "mint", "lock"):
             assert client.call(loads.in_threads, operation, 1, 0)
+        (other,) = stage.workers(connect)
+        assert client.call(loads.hold_in_turns, 1) < other.call(loads.hold_in_turns, 1)
         assert in_asyncio.call(loads.paced, "locked_put", 0)
