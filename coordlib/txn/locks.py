@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 
 from coordlib.errors import CoordError
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Failure, OpGen, PiggybackedCommand, Request, StepResult, Together
+from coordlib.ops.request import Failure, OpGen, Request, StepResult, Together
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import BranchKey
 from coordlib.wire.messages import RequestKind
@@ -90,4 +90,4 @@ def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     before the request is applied, `recovery.sweep_gen` removes the pins.
     """
     body = Transactions.forget.encode(branches)
-    return PiggybackedCommand(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)
+    return Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)

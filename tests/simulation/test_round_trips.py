@@ -150,7 +150,7 @@ def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
 
 @pytest.mark.parametrize("place", ["around", "inside"])
 def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
-    """The three additional entries are the acquisition, FORGET and the release. The last two travel together."""
+    """The three additional entries are the acquisition, FORGET and the release. The last two overlap."""
     shop = Shop()
     order = shop.order_under_lock if place == "around" else partial(shop.order_over_http, lock_inside=True)
     assert shop.cost_of(order) == Cost(14 + 4, 1 + 3)

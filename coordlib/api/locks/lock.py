@@ -521,9 +521,7 @@ class Acquisition(Grant):
         """Hand the release to the node thread, which retries until it is confirmed or the session has ended."""
         self._retire()
         if self.session.state < SessionState.LOST:
-            body = self._release_command(self._request.sequence)
-            release = PiggybackedCommand(RequestKind.COMMAND, body, view=self.session, is_detached=True)
-            self._node.submit(release)
+            self._node.submit(PiggybackedCommand(self._release_command(self._request.sequence), self.session))
 
     def _retire(self) -> None:
         """Stop receiving session notifications for this grant. This runs at least once for every granted request."""
