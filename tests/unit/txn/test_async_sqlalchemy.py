@@ -303,3 +303,17 @@ def test_an_advisory_lock_is_kept_on_the_sessions_connection_and_refused_on_anot
                 await other.execute(unlock)
 
     assert run(scenario) == ["kept"]
+
+
+@pytest.mark.parametrize(
+    "value", ["", "é'\"\\N\t\r\n\b; SELECT 1", "x" * 200_000], ids=["empty", "special", "long"]
+)
+def test_a_provisional_commit_restores_any_value_of_a_setting(run: Run, value: str) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        async with cluster.transaction(), rows.engine.connect() as connection:
+            await connection.execute(text("SELECT set_config('app.note', :value, false)"), {"value": value})
+            await connection.execute(text("SET LOCAL app.note = 'local'"))
+            await connection.commit()
+            assert await connection.scalar(text("SHOW app.note")) == value
+
+    run(scenario)

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import NullPool, event, func, select, text
 from sqlalchemy.exc import OperationalError
 
-from coordlib.errors import TransactionAborted, UsageError
+from coordlib.errors import HeuristicOutcome, TransactionAborted, UsageError
 from tests.unit.txn.databases import sql
 from tests.unit.txn.engines import Application, save
 
@@ -234,11 +234,29 @@ def test_a_rollback_undoes_a_write_that_is_hidden_in_a_view(app: Application, is
         "CREATE VIEW tenant.writer AS SELECT tenant.write()",
     )
     with app.committing(), app.session() as session:
+        save(session, "a")
         session.execute(text("SELECT * FROM tenant.writer"))
         session.rollback()
         if not is_last:
+            save(session, "b")
+    assert app.db.rows() == (["a"] if is_last else ["a", "b"])
+
+
+def test_closing_a_session_frees_its_tables_if_the_transaction_has_only_read(app: Application) -> None:
+    with app.committing():
+        with app.session() as session:
+            session.execute(text("SELECT * FROM item"))
+        with app.db.connect() as other:
+            sql(other, "LOCK TABLE item NOWAIT")
+
+
+def test_a_commit_on_the_drivers_connection_after_the_last_read_is_reported(app: Application) -> None:
+    with pytest.raises(HeuristicOutcome, match="stays committed"), app.committing():
+        with app.session() as session:
             save(session, "a")
-    assert app.db.rows() == ([] if is_last else ["a"])
+            driver = session.connection().execute(text("SELECT 1")).cursor.connection  # type: ignore[attr-defined]
+        sql(driver, "COMMIT; BEGIN")
+    assert app.db.rows() == ["a"]
 
 
 def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Application) -> None:

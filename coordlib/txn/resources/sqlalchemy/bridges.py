@@ -7,13 +7,12 @@ The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spa
 from __future__ import annotations
 
 import asyncio
-import csv
 import inspect
-import io
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from sqlalchemy.engine import Engine
 
@@ -32,6 +31,8 @@ from coordlib.txn.resources.sqlalchemy.internals import (
 __all__ = ["BridgedPostgreSQL"]
 
 T = TypeVar("T")
+
+_COPY_ESCAPES: Final = {"N": "", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
 
 
 class BridgedPostgreSQL(PostgreSQLBase):
@@ -124,6 +125,12 @@ class _OwnConnection:
             self._loop.close()
 
 
+def _parse_copy_output(output: str) -> Rows:
+    """Parse the text format of PostgreSQL's COPY. NULL becomes an empty string."""
+    unescape = partial(re.sub, r"\\(.)", lambda found: _COPY_ESCAPES[found[1]])
+    return [[unescape(value) for value in line.split("\t")] for line in output.split("\n")[:-1]]
+
+
 class _AsyncpgConnection:
     """An implementation of `DriverConnection` for an asyncpg connection that is wrapped by SQLAlchemy."""
 
@@ -181,10 +188,8 @@ class _AsyncpgConnection:
         earlier, separator, last = sql.rpartition("; ")
         if last.startswith("SELECT"):
             # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except COPY's.
-            output = await copy_from_asyncpg(
-                self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT (FORMAT csv)"
-            )
-            return [row or [""] for row in csv.reader(io.StringIO(output))]  # a single NULL is an empty line
+            output = await copy_from_asyncpg(self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT")
+            return _parse_copy_output(output)
         if sql.startswith("SHOW"):
             statement = await self.driver.prepare(sql, name="")  # an unnamed statement leaves nothing behind
             return [[await statement.fetchval()]]

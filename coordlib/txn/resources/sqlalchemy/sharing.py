@@ -347,9 +347,11 @@ class SharedConnection:
             return
         try:
             if not (self._is_keeping_lock and self._has_committed_changes):
-                self._savepoint.rollback(
-                    is_urgent=borrower.effects != Effect.READS or self._error is not None
+                # A read after a commit, such as `refresh()`, is usually the last statement.
+                can_wait = (
+                    self._has_committed_changes and borrower.effects == Effect.READS and not self._error
                 )
+                self._savepoint.rollback(is_urgent=not can_wait)
             elif self._error or borrower.effects & Effect.SETS_SESSION or self._has_written(borrower):
                 self.refuse(RELEASED_EARLY)
             else:
