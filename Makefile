@@ -54,8 +54,8 @@ versions-%:
 	REQUIRE_DATABASES=1 build/$@/bin/python -m pytest --quiet -p tests.django_on_psycopg2 -k 'django and not mariadb and not django-pool' \
 		tests/unit/txn/test_django.py tests/unit/txn/differential $(ARGS)
 ADAPTER_TESTS := $(addprefix tests/unit/txn/,differential test_async_sqlalchemy.py test_database_resources.py test_django.py \
-	test_advisory_locks.py test_connection_limit.py test_drivers.py test_failed_views.py test_http.py test_mariadb.py \
-	test_postgresql.py test_sqlalchemy.py test_sqlalchemy_settings.py test_through_the_api.py)
+	test_advisory_locks.py test_connection_limit.py test_database_round_trips.py test_drivers.py test_failed_views.py \
+	test_http.py test_mariadb.py test_postgresql.py test_sqlalchemy.py test_sqlalchemy_settings.py test_through_the_api.py)
 
 # SQLAlchemy's and Django's own tests, each inside a transaction. Needs installed PostgreSQL. See docs/internals/contributing.md.
 # DRIVER is psycopg, psycopg2 or asyncpg. Django does not support asyncpg.

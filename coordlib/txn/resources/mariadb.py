@@ -473,9 +473,13 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         # The server does not report this. Even an INSERT takes the snapshot if one of its triggers reads.
         return self._isolation == "REPEATABLE-READ" and self._statements.has_used_tables
 
+    def count_writes(self) -> int:
+        """Return the number of rows that the branch has tried to write, including those that it has rolled back."""
+        return int(_row(self.connection, _WRITES)[0] - self._writes_before)
+
     def has_written(self) -> bool:
         try:
-            return bool(_row(self.connection, _WRITES)[0] != self._writes_before)
+            return self.count_writes() != 0
         except pymysql.MySQLError:
             return True
 

@@ -591,3 +591,28 @@ def test_the_ping_of_a_frozen_connection_ends(cluster: coordlib.Cluster, db: Eit
     with cluster.transaction(timeout=60) as tx:
         tx.enlist(orders).add(Order(name="a"))
     assert db.rows() == ["a"]
+
+
+@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Application) -> None:
+    sql(
+        app.db.look,
+        "CREATE OR REPLACE FUNCTION write_item() RETURNS INT BEGIN INSERT INTO item VALUES ('hidden'); RETURN 1; END",
+    )
+    sql(app.db.look, "CREATE OR REPLACE VIEW writer AS SELECT write_item()")
+    with app.committing(), app.engine.begin() as connection:
+        connection.execute(text("SELECT * FROM writer"))
+    assert app.db.rows() == ["hidden"]
+
+
+@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(
+    app: Application,
+) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text("INSERT INTO item VALUES ('undone')"))
+        session.rollback()
+        assert session.scalar(text("SELECT name FROM item")) is None
+        session.commit()
+        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        assert session.scalar(text("SELECT name FROM item")) == "a"

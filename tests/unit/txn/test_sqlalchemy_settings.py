@@ -254,7 +254,7 @@ def test_a_commit_on_the_drivers_connection_after_the_last_read_is_reported(app:
     with pytest.raises(HeuristicOutcome, match="stays committed"), app.committing():
         with app.session() as session:
             save(session, "a")
-            driver = session.connection().execute(text("SELECT 1")).cursor.connection  # type: ignore[attr-defined]
+            driver = session.connection().execute(text("SELECT 1")).cursor.connection
         sql(driver, "COMMIT; BEGIN")
     assert app.db.rows() == ["a"]
 

@@ -199,7 +199,8 @@ class PostgreSQLSavepoint:
         restorations = ", ".join(changes.restorations())
         identity, has_triggers = self._run(
             _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
-            # Restore the settings before the savepoint moves, or the next rollback would bring them back.
+            # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
+            # evaluated from left to right, so the stored identity is the one from before.
             f"{_STORE_IDENTITY}, {restorations}" if restorations else "",
             _MOVE,
             f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, {_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
@@ -304,6 +305,9 @@ class MariaDBSavepoint:
         self._branch: Any = None
         self._has_moved = False
         self._is_set = False  # it is set before the next statement, so the last commit costs nothing
+        self._undone_writes: int | None = (
+            0  # the branch's `count_writes` at the last rollback, or None if not read yet
+        )
         self._first_access = Effect.NONE  # the first plain read or lock since the savepoint
 
     def read_tenant(self) -> object:
@@ -327,6 +331,8 @@ class MariaDBSavepoint:
         if not self._is_set:
             self._run(_SET)  # a new savepoint replaces the one of the same name
             self._is_set = True
+        if self._undone_writes is None and not self._has_moved:
+            self._undone_writes = self._branch.count_writes()
         if statement.effects & _LOCKS:
             self._first_access = self._first_access or _LOCKS
         elif statement.effects in Effect.READS | Effect.MAY_WRITE | Effect.STREAMS:
@@ -342,15 +348,19 @@ class MariaDBSavepoint:
 
     def commit(self, effects: Effect) -> None:
         self._has_moved |= bool(effects & (Effect.CHANGES | Effect.LOCKS))
-        if self._has_moved:
-            self._first_access, self._is_set = Effect.NONE, False
+        self._first_access = Effect.NONE
+        if not self._is_set:
+            return
+        if self._has_moved or self._branch.count_writes() != self._undone_writes:  # a view can hide a write
+            self._has_moved, self._is_set = True, False
         else:
-            self.rollback(is_urgent=True)
+            self._run(_UNDO)
 
     def rollback(self, *, is_urgent: bool) -> None:
         self._first_access = Effect.NONE
         if self._is_set:
             self._run(_UNDO)
+            self._undone_writes = None
 
     def before_vote(self) -> None:
         pass
