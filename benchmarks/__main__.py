@@ -39,10 +39,8 @@ def _conditions() -> str:
         etcd = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
     except FileNotFoundError:
         etcd = "missing"
-    cores, python = (
-        len(os.sched_getaffinity(0)),
-        f"{platform.python_version()} ({platform.python_compiler()}, {_python_build()})",
-    )
+    cores = len(os.sched_getaffinity(0))
+    python = f"{platform.python_version()} ({platform.python_compiler()}, {_python_build()})"
     return (
         f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, etcd {etcd}."
     )

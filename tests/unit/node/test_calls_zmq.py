@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import threading
 import time
 from collections.abc import Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -115,3 +116,21 @@ def test_closing_a_node_ends_its_calls(alone: coordlib.Cluster) -> None:
     driver.answer(inbound, CallStatus.OK, b"")
     with pytest.raises(ClusterClosed):
         run(driver, call_gen(session, b"", 5000))
+
+
+def test_a_handler_takes_effect_before_the_calls_that_are_submitted_after_it() -> None:
+    """A busy application can do both before the node thread runs again."""
+    with coordlib.local() as cluster:
+        driver, ended = driver_of(cluster), threading.Event()
+        call = Request(RequestKind.CALL, b"!", monotonic_ms() + 30_000, target=driver.view.session_id)
+        call.wake = ended.set
+
+        def serve_and_call() -> None:
+            serve(cluster, b"me")
+            driver.submit(call)
+
+        unreachable = Request(RequestKind.CALL, b"", deadline_ms=0)
+        unreachable.wake = serve_and_call  # runs in the node thread, at the end of a turn
+        driver.submit(unreachable)
+        ended.wait()
+    assert (call.reply, call.error) == (b"me!", None)
