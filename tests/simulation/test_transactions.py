@@ -192,3 +192,32 @@ def test_a_caller_finds_a_replacement_host_at_once_and_an_additional_one_within_
         sim.run(5)
         application = sim.start("caller", caller)
         sim.run_until(lambda: application.is_done, seconds=10)
+
+
+def test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision() -> None:
+    def callee(cluster: coordlib.Cluster, header: str) -> str:
+        with cluster.join_transaction(header, "call") as tx, cluster.lock("a"):
+            pass
+        return tx.vote
+
+    def caller(cluster: coordlib.Cluster) -> None:
+        with cluster.transaction(timeout=120), cluster.export_transaction("call") as call:
+            headers.append(call.header)
+            time.sleep(60)
+            call.receive(voter.result)
+            cluster.map("m")["k"] = "committed"
+
+    def successor(cluster: coordlib.Cluster) -> None:
+        cluster.resource(Store("rows"))  # so that this process sweeps
+        with cluster.lock("a"):
+            assert cluster.map("m").get("k") == "committed"
+
+    headers: list[str] = []
+    with Simulation(members=1) as sim:
+        sim.start("caller", caller)
+        sim.run_until(lambda: bool(headers), seconds=5)
+        voter = sim.start("callee", callee, *headers)
+        sim.run_until(lambda: voter.is_done, seconds=5)
+        sim.kill("callee")
+        waiter = sim.start("successor", successor)
+        sim.run_until(lambda: waiter.is_done, seconds=100)

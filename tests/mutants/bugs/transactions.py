@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         "callee-is-unpinned-before-the-decision",
         "the lock of a dead callee passes on although its transaction can still commit",
-        _OVER_HTTP,
+        "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision",
         [
             Edit(
                 "coordlib.txn.recovery:_is_abandoned_gen",
