@@ -5,6 +5,9 @@ majority writes once a second, and must get a write done at least every `PROGRES
 
 It must also keep its session (check "session kept"). Many TTLs of the simulator are too short for an election or a detour. So
 a session may run out until `ELECTION_GRACE_MS` after an election, and during the detours around silent links.
+
+A member with priority 0 deliberately waits two extra election timeouts before it campaigns. That time does not count against
+`PROGRESS_MS` if only such members have the longest log.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ class _Application:
         self.view = process.view
         self.write: RunningOperation | None = None
         self.since_ms = process.world.now  # when its next write is due, or was
+        self.allowance_ms = 0  # how much longer than `PROGRESS_MS` that write may take
 
 
 class FaultyMinority:
@@ -54,6 +58,9 @@ class FaultyMinority:
         self._marks = marks
         self._faulty: dict[str, str] = {}  # member -> kind of fault
         self._excused_until_ms = 0  # sessions may run out until then
+        self._delayed_terms: set[int] = (
+            set()
+        )  # the terms whose leader had to be replaced by a member with priority 0
 
     def run(self, run_until: Callable[[int], None]) -> None:
         """Apply the faults, and let `PHASE_MS` pass by calling `run_until`. The caller repairs the faults."""
@@ -71,11 +78,28 @@ class FaultyMinority:
             if leader is None or leader.is_paused or leader.name in cut_off or leader.kernel.log.term != term:
                 term = term if leader is None else leader.kernel.log.term
                 self._excused_until_ms = max(self._excused_until_ms, world.now + ELECTION_GRACE_MS)
+            if leader is None and term not in self._delayed_terms and (delay_ms := self._campaign_delay_ms()):
+                self._delayed_terms.add(term)
+                for application in applications:
+                    application.allowance_ms += delay_ms
             for application in applications:
                 self._check(application)
             run_until(world.now + LOOK_MS)
         for kind in self._faulty.values():
             self._marks.hit(f"minority_{kind}")
+
+    def _campaign_delay_ms(self) -> int:
+        """Return the extra time that the members with the longest log wait before the first of them campaigns."""
+        if self._world.etcd:
+            return 0
+        ends = {
+            each: each.kernel.status(each.clock()).get("last_index", 0) for each in self._world.up_members
+        }
+        return min(
+            0 if each.kernel.profiles.own.priority else 2 * each.timing.election_ms_max
+            for each, end in ends.items()
+            if end == max(ends.values())
+        )
 
     def _apply_faults(self, leader: str) -> None:
         world = self._world
@@ -105,11 +129,11 @@ class FaultyMinority:
             # Lost sessions count until they expire, and some plans allow only a few. That refusal is a committed entry.
             is_full = isinstance(write.error, QuotaExceeded) and write.error.limit == "sessions_max"
             if write.error is None or is_full:
-                application.since_ms = now + WRITE_EVERY_MS
+                application.since_ms, application.allowance_ms = now + WRITE_EVERY_MS, 0
         elif write is None and now >= application.since_ms:
             put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now, None)
             application.write = process.start_operation(put)
-        if now - application.since_ms > PROGRESS_MS:
+        if now - application.since_ms > PROGRESS_MS + application.allowance_ms:
             raise Violation(
                 "progress", f"{process.name} gets no write done within {PROGRESS_MS} ms {self._describe()}"
             )
