@@ -59,14 +59,17 @@ class _End(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._in_transit.append(data)
+        if self._other is not None:
+            self._deliver_later()
+
+    def _deliver_later(self) -> None:
         asyncio.get_running_loop().call_later(self._relay.delay_seconds, self._deliver)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.data_received(b"")
 
     def _deliver(self) -> None:
-        if self._other is None:
-            return
+        assert self._other is not None
         if data := self._in_transit.popleft():
             self._other.transport.write(data)
         else:
@@ -82,7 +85,6 @@ class _ClientEnd(_End):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self.transport.pause_reading()
         self._connecting = asyncio.create_task(self._connect())
 
     async def _connect(self) -> None:
@@ -96,7 +98,8 @@ class _ClientEnd(_End):
             self.transport.close()  # the server has not started yet
         else:
             self._other = other
-            self.transport.resume_reading()
+            for _ in self._in_transit:  # the data that has arrived in the meantime
+                self._deliver_later()
 
 
 class Echo:
