@@ -118,8 +118,6 @@ class _HostDirectory:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        # Each process starts with a different host.
-        self._start = zlib.crc32(b"%d" % node.driver.view.session_id)
         self._counters: dict[str, Iterator[int]] = {}
         self._cache: dict[str, tuple[int, list[int]]] = {}  # service -> (expiry time, sessions of its hosts)
 
@@ -135,6 +133,10 @@ class _HostDirectory:
         if not rows:
             return []
         hosts = [session for _, session, *_ in rows]
+        # Each process starts with a different host.
+        self._counters.setdefault(
+            service, itertools.count(zlib.crc32(b"%d" % self._node.driver.view.session_id))
+        )
         self._cache[service] = expires_ms, hosts
         return self._rotate(service, hosts)
 
@@ -142,7 +144,7 @@ class _HostDirectory:
         self._cache.pop(service, None)
 
     def _rotate(self, service: str, hosts: list[int]) -> list[int]:
-        first = next(self._counters.setdefault(service, itertools.count(self._start))) % len(hosts)
+        first = next(self._counters[service]) % len(hosts)
         return hosts[first:] + hosts[:first]
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:

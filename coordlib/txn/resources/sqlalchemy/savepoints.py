@@ -305,9 +305,8 @@ class MariaDBSavepoint:
         self._branch: Any = None
         self._has_moved = False
         self._is_set = False  # it is set before the next statement, so the last commit costs nothing
-        self._undone_writes: int | None = (
-            0  # the branch's `count_writes` at the last rollback, or None if not read yet
-        )
+        # The branch's `count_writes` at the last rollback, or None if it has yet to be read.
+        self._undone_writes: int | None = 0
         self._first_access = Effect.NONE  # the first plain read or lock since the savepoint
 
     def read_tenant(self) -> object:
