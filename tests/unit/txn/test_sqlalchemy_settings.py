@@ -265,3 +265,16 @@ def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Appli
         session.execute(text("LOCK TABLE tenant.item"))
         sql(app.db.look, "INSERT INTO item VALUES ('a')")
         assert session.scalar(text("SELECT name FROM item")) == "a"
+
+
+@pytest.mark.parametrize(
+    "script", ["SET LOCAL lock_timeout = '1s'; LOCK TABLE item", "LOCK TABLE item; DELETE FROM item"]
+)
+def test_lock_table_in_a_script_is_refused_if_the_snapshot_would_precede_it(
+    app: Application, script: str
+) -> None:
+    with app.committing(), app.engine.begin() as connection:
+        connection.execute(text(script))
+    app.register(isolation_level="REPEATABLE READ")
+    with app.refusing("already has a snapshot"):
+        app.session().execute(text(script))

@@ -250,13 +250,22 @@ class SharedConnection:
                 self._fresh.before(borrower, statement)
             if not self.is_held_by(borrower):
                 self._hand_to(borrower, statement)
-            if statement.effects & Effect.LOCKS_TABLE and self._branch.has_snapshot():
-                raise UsageError(
-                    "LOCK TABLE cannot protect a transaction that already has a snapshot. Use READ COMMITTED, or cluster.lock()"
-                )
-            self._savepoint.before(statement)
+            if statement.effects == Effect.READS | Effect.LOCKS_TABLE:
+                self._check_no_snapshot()
+                self._savepoint.before(statement)
+            else:
+                self._savepoint.before(statement)  # this can run a query, which takes the snapshot
+                if statement.effects & Effect.LOCKS_TABLE:
+                    self._check_no_snapshot()
         borrower.note(statement.effects)
         self._error = None
+
+    def _check_no_snapshot(self) -> None:
+        if self._branch.has_snapshot():
+            raise UsageError(
+                "LOCK TABLE cannot protect a transaction that already has a snapshot. Send it on its own as the first "
+                "statement, or use READ COMMITTED or cluster.lock()"
+            )
 
     def note_error(self, error: Exception) -> None:
         """Record that the holder's statement has failed."""
