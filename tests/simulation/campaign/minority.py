@@ -58,9 +58,8 @@ class FaultyMinority:
         self._marks = marks
         self._faulty: dict[str, str] = {}  # member -> kind of fault
         self._excused_until_ms = 0  # sessions may run out until then
-        self._delayed_terms: set[int] = (
-            set()
-        )  # the terms whose leader had to be replaced by a member with priority 0
+        # The terms whose leader had to be replaced by a member with priority 0.
+        self._delayed_terms: set[int] = set()
 
     def run(self, run_until: Callable[[int], None]) -> None:
         """Apply the faults, and let `PHASE_MS` pass by calling `run_until`. The caller repairs the faults."""
