@@ -10,7 +10,7 @@ import psycopg
 
 import coordlib
 from benchmarks.clients import Etcd
-from coordlib.txn.resources import PostgreSQL
+from coordlib.databases import PostgreSQL
 
 __all__ = ["ByHand", "InTransaction", "create_accounts"]
 

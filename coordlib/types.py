@@ -9,9 +9,9 @@ Get the objects from a cluster: their constructors are not public. `coordlib` it
 """
 
 from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members
+from coordlib.api.base import Revision, Token
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
 from coordlib.api.consumers.projections import AsyncProjection, Projection
-from coordlib.api.core.base import Revision, Token
 from coordlib.api.ids import AsyncIds, Ids
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantState

@@ -34,7 +34,7 @@ TITLES = {
     "core": "Codecs and numbers",
 }
 """Each part of `coordlib.api` has one page. They come in this order."""
-PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.txn.resources")
+PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.databases")
 WEB_INTEGRATIONS = (
     "web.ASGIMiddleware",
     "web.WSGIMiddleware",

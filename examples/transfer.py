@@ -96,7 +96,7 @@ def main() -> None:
 
         # Databases work in the same way. Register each once in every process that uses it:
         #
-        #     ledger = cluster.resource(PostgreSQL("ledger", "dbname=shop"))     # from coordlib.txn.resources
+        #     ledger = cluster.resource(PostgreSQL("ledger", "dbname=shop"))     # from coordlib.databases
         #     with cluster.transaction() as tx:
         #         tx.enlist(ledger).execute("insert into ledger values (%s)", (order,))
         #         inventory.take(1)

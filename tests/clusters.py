@@ -16,15 +16,15 @@ from unittest.mock import patch
 import pytest
 
 import coordlib
+from coordlib.api.base import Node
 from coordlib.api.cluster import base as cluster_base
-from coordlib.api.core.base import Node
-from coordlib.api.core.routing import shard_for
-from coordlib.config import Tuning
+from coordlib.api.routing import shard_for
+from coordlib.config.model import Tuning
 from coordlib.errors import StartError
 from coordlib.machine.commands import decode_reply
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations.request import OpGen, Request
 from coordlib.testing.ports import free_endpoints, free_port
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind

@@ -48,8 +48,9 @@ def imitate(platform: str) -> None:
     (_imitate_macos if platform == "darwin" else _imitate_windows)()
     sys.platform, real = platform, sys.platform
     system: Any = importlib.import_module("coordlib.system")
-    system.sys = SimpleNamespace(**vars(sys))
-    system._darwin_boot_id = lambda: "a-boot"
+    for module in (system.files, system.processes, system.sockets, system.users):
+        module.sys = SimpleNamespace(**vars(sys))
+    system.processes._darwin_boot_id = lambda: "a-boot"
     sys.platform = real
 
 

@@ -20,103 +20,48 @@ MODULES = {
     for path in PACKAGE.rglob("*.py")
 }
 
-# Every layer may import itself and what its entry names. What is not listed here fails the test.
-BASE = {"backoff", "errors", "escaping", "quotas", "cbor", "sharding", "fork", "system", "ownership"}
+# Each layer may import itself and the layers that its entry names.
+BASE = {"cbor", "errors", "escaping", "quotas", "sharding", "system"}
+BELOW_NODE = BASE | {"config", "machine", "operations", "storage", "wire"}
 ARROWS: dict[str, set[str]] = {
     "errors": set(),
-    "fork": {"errors"},
-    "system": {"errors", "fork"},
-    "ownership": {"system"},
-    "backoff": set(),
     "escaping": set(),
+    "system": {"errors"},
     "cbor": {"errors"},
     "sharding": {"errors"},
     "quotas": {"errors"},
-    "config": {"errors", "sharding", "ownership"},
-    "settings": {"errors", "config", "wire", "ownership"},
-    "ids": {"errors", "fork", "system"},
+    "ids": {"errors", "system"},
     "raft": BASE,
     "machine": BASE,
     "eventual": BASE,
     "wire": BASE | {"raft", "machine", "eventual"},
+    "config": {"errors", "sharding", "system", "wire"},
     "storage": BASE | {"raft", "wire"},
-    "transport": {"errors"},
-    "ops": BASE | {"wire"},
-    "node": BASE | {"ops", "config", "raft", "machine", "eventual", "wire", "storage", "transport"},
-    "txn": BASE | {"config", "machine", "wire", "storage", "ops", "node"},
-    "monitoring": BASE | {"config", "machine", "wire", "ops", "node", "txn"},
-    "api": BASE
-    | {"monitoring", "settings", "ops"}
-    | {"config", "machine", "eventual", "wire", "storage", "transport", "node", "ids", "txn"},
-    "cli": BASE
-    | {"monitoring", "settings", "ops"}
-    | {"config", "machine", "wire", "storage", "transport", "node", "txn", "api", "ids", "<top>"},
-    "testing": BASE
-    | {
-        "config",
-        "settings",
-        "raft",
-        "machine",
-        "eventual",
-        "wire",
-        "storage",
-        "transport",
-        "ops",
-        "node",
-        "txn",
-        "api",
-        "ids",
-        "<top>",
-    },
-    "contrib": BASE | {"config", "ids", "txn", "api", "types", "<top>"},
+    "operations": BASE | {"wire"},
+    "node": BELOW_NODE | {"raft", "eventual"},
+    "txn": BELOW_NODE | {"node"},
+    "databases": BASE | {"config", "operations", "txn"},
+    "monitoring": BASE | {"config", "machine", "wire", "operations", "node", "txn"},
+    "api": BELOW_NODE | {"eventual", "node", "ids", "txn", "databases", "monitoring"},
+    "cli": BELOW_NODE | {"node", "ids", "txn", "databases", "monitoring", "api", "<top>"},
+    "testing": BELOW_NODE | {"raft", "eventual", "node", "ids", "txn", "api", "<top>"},
+    "contrib": BASE | {"config", "ids", "operations", "txn", "databases", "api", "types", "<top>"},
     "types": {"api"},
     "<top>": {"api", "errors", "ids"},
 }
 
+PURE_PACKAGES = "raft machine eventual wire node/gossip node/network node/raft_log"
+PURE_MODULES = {
+    "node": "effects membership ordered_log timers",
+    "node/client": "kernel local_queries session",
+    "node/member": "backup group kernel leadership local_queries log_clock owners profiles requests",
+    "node/etcd_log": "events eventual jobs kernel keyring layout log peers records requests",
+    "txn": "advisory branches calls commit exports gtid outcomes participants recovery service service_branches "
+    "transaction",
+}
 PURE = [
-    PACKAGE / "raft",
-    PACKAGE / "machine",
-    PACKAGE / "eventual",
-    PACKAGE / "wire",
-    PACKAGE / "node" / "gossip",
-    *(
-        PACKAGE / "node" / f"{name}.py"
-        for name in (
-            *("client/kernel", "client/local_queries", "client/session"),
-            *("common/calls", "common/effects", "common/links", "common/membership"),
-            *(
-                "common/ordered_log",
-                "common/scheduler",
-                "common/window",
-                "log/formation",
-                "log/own_disk",
-                "log/peers",
-                "log/replicated_log",
-                "log/transfer",
-            ),
-            *("member/backup", "member/group", "member/kernel", "member/leadership", "member/local_queries"),
-            *("member/log_clock", "member/owners", "member/profiles", "member/requests"),
-            *("etcd/events", "etcd/eventual", "etcd/jobs", "etcd/kernel", "etcd/keyring", "etcd/layout"),
-            *("etcd/log", "etcd/peers", "etcd/records", "etcd/requests"),
-        )
-    ),
-    *(
-        PACKAGE / "txn" / f"{name}.py"
-        for name in (
-            "advisory",
-            "branches",
-            "calls",
-            "commit",
-            "exports",
-            "gtid",
-            "participants",
-            "recovery",
-            "outcomes",
-            "service",
-            "service_branches",
-            "transaction",
-        )
-    ),
+    *(PACKAGE / folder for folder in PURE_PACKAGES.split()),
+    *(PACKAGE / folder / f"{name}.py" for folder, names in PURE_MODULES.items() for name in names.split()),
 ]
 IMPURE_MODULES = {
     *(
@@ -243,9 +188,9 @@ def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) ->
 def test_transports_import_only_the_contract() -> None:
     """They are laid out as a third party's would be."""
     allowed = {
-        "coordlib.transport.base",
+        "coordlib.wire.transport",
         "coordlib.errors",
-        "coordlib.fork",
+        "coordlib.system.fork",
         "coordlib.system",
     }
     for path in _sources(ROOT / "transports"):
@@ -286,7 +231,7 @@ def test_only_one_module_handles_forks() -> None:
             return any(_dotted(call.func) == "os.getpid" for call in calls)
         return False
 
-    assert _find(handles_forks, "fork.py") == []
+    assert _find(handles_forks, "system/fork.py") == []
 
 
 def test_only_one_module_depends_on_the_system() -> None:
@@ -310,7 +255,7 @@ def test_only_one_module_depends_on_the_system() -> None:
 
     only_for_linux = "testing/databases.py"
     replaces_the_clocks = "testing/simulation/standard.py"
-    assert _find(depends, "system.py", replaces_the_clocks, only_for_linux) == []
+    assert _find(depends, "system", replaces_the_clocks, only_for_linux) == []
 
 
 def test_requests_about_outcomes_go_to_all_shards() -> None:

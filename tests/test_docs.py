@@ -26,10 +26,10 @@ import psycopg
 import pytest
 
 import coordlib
+from coordlib import databases
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
-from coordlib.txn import resources
 from tests.clusters import SECRET
 from tests.etcd.servers import servers
 from tests.unit.txn.conftest import mariadb_server, postgresql_server
@@ -63,7 +63,7 @@ def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatc
             return stack.enter_context(closing(kind(*arguments, **options, is_durable=False)))
 
         for kind in ("PostgreSQL", "MariaDB", "SQLAlchemy"):
-            monkeypatch.setattr(resources, kind, partial(make, getattr(resources, kind)))
+            monkeypatch.setattr(databases, kind, partial(make, getattr(resources, kind)))
         yield postgresql_server.dsn(name)
 
 

@@ -17,7 +17,7 @@ from tests.programs import HERE
 PROJECT = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 
-SQLALCHEMY = "import sqlalchemy; resources.SQLAlchemy('db', sqlalchemy.create_engine('{}://')).close()"
+SQLALCHEMY = "import sqlalchemy; databases.SQLAlchemy('db', sqlalchemy.create_engine('{}://')).close()"
 USES = {
     "apscheduler": "from coordlib.contrib.apscheduler import OnceExecutor; OnceExecutor(cluster)",
     "asyncpg": "import asyncpg",
@@ -29,22 +29,22 @@ USES = {
     "httpx": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
     "httpx2": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
     "mariadb,sqlalchemy": SQLALCHEMY.format("mariadb+pymysql"),
-    "mariadb": "resources.MariaDB",
+    "mariadb": "databases.MariaDB",
     "opentelemetry": "cluster.trace()",
     "postgresql,sqlalchemy": SQLALCHEMY.format("postgresql+psycopg") + "; import sqlalchemy.ext.asyncio",
-    "postgresql": "resources.PostgreSQL",
+    "postgresql": "databases.PostgreSQL",
     "psycopg2,sqlalchemy": SQLALCHEMY.format("postgresql+psycopg2"),
-    "psycopg2": "import coordlib.txn.resources.drivers.psycopg2",
+    "psycopg2": "import coordlib.databases.postgresql.psycopg2",
     "requests": "from coordlib.contrib.requests import Adapter; Adapter(['http://shop'])",
     "rich": "import coordlib.cli.watch",
-    "sqlalchemy": "resources.SQLAlchemy, resources.AsyncSQLAlchemy",
+    "sqlalchemy": "databases.SQLAlchemy, databases.AsyncSQLAlchemy",
     "tooz": "import coordlib.contrib.tooz",
 }
 PROGRAM = """
 import sys
 sys.modules.update(dict.fromkeys(sys.argv[1:]))  # their import fails
 import coordlib
-from coordlib.txn import resources
+from coordlib import databases
 from coordlib.wire.keys import generate_secret
 cluster = coordlib.local()
 """

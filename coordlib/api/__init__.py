@@ -1,13 +1,14 @@
 """
-The objects that applications use. Each feature has its own package, and `core` contains the code that they share.
+The objects that applications use. Each feature has its own package, and they all build on `encoding`, `context` and
+`feeds`.
 
 Start with `cluster`, which defines `Cluster` and the client behind it. Then read `locks.lock`, because the other
 features follow the same pattern as `Lock`:
 
-* Each operation is written once, as a generator of requests (`coordlib.ops.request`). Its name ends in `_gen`.
+* Each operation is written once, as a generator of requests (`coordlib.operations.request`). Its name ends in `_gen`.
 * Two thin classes run the operations: `Lock` in threads and `AsyncLock` in asyncio tasks.
-* These objects access the cluster only through `Node` (`core.base`), so the simulator can run them on its own nodes.
-* Inside a transaction, a map keeps its reads and writes in a buffer (`core.write_buffer`).
+* These objects access the cluster only through `Node` (`base`), so the simulator can run them on its own nodes.
+* Inside a transaction, a map keeps its reads and writes in a buffer (`context.write_buffer`).
 
 Two-phase commit is implemented in `coordlib.txn`, and commands are executed in `coordlib.machine`.
 """

@@ -28,9 +28,9 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import encode_name
-from coordlib.config import milliseconds, plain_name
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.encoding.codec import encode_name
+from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import (
     CoordError,
     IdLeaseExpired,
@@ -46,7 +46,7 @@ from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
-from coordlib.ops.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
+from coordlib.operations.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
 from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
 

@@ -2,7 +2,7 @@
 
 from coordlib.api.cluster.async_cluster import AsyncCluster, connect_async
 from coordlib.api.cluster.cluster import Cluster, connect, local
-from coordlib.api.core.codec import Codec
+from coordlib.api.encoding.codec import Codec
 from coordlib.api.ids import AsyncIds, Ids
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantState

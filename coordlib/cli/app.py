@@ -20,9 +20,9 @@ from typing import Final
 
 import coordlib
 from coordlib.cli.output import show_error
+from coordlib.config.sources import FLAG, MEMBER, SETTINGS, option_of
 from coordlib.errors import CoordError
 from coordlib.ids import LAYOUTS
-from coordlib.settings import FLAG, MEMBER, SETTINGS, option_of
 
 __all__ = ["main"]
 

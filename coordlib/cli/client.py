@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
 from coordlib.api.admin.operating import stream_gen
+from coordlib.api.base import ask_gen
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.base import ask_gen
 from coordlib.cli.settings import client_settings, local_member_arguments
 from coordlib.escaping import printable
-from coordlib.ops.request import Destination
+from coordlib.operations.request import Destination
 from coordlib.storage.backups import BackupStream
 from coordlib.wire.messages import RequestKind
 

@@ -14,11 +14,11 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from coordlib import ownership, system
+from coordlib import system
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
-from coordlib.config import Timing, check_secrets, host_of, is_loopback
+from coordlib.config.model import Timing, check_secrets, host_of, is_loopback
 from coordlib.errors import ConfigError, CoordError
 from coordlib.monitoring.health import (
     Survey,
@@ -30,14 +30,15 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.node.etcd.releases import release_warning
-from coordlib.node.etcd.requests import Compare, PutOp, Txn
+from coordlib.node.etcd_log.releases import release_warning
+from coordlib.node.etcd_log.requests import Compare, PutOp, Txn
 from coordlib.node.member.driver import loopback_problem
 from coordlib.sharding import directory_of, endpoint_of
 from coordlib.storage.base import check_identity
 from coordlib.storage.files import PosixFileSystem, check_mode
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
 from coordlib.storage.shards import check_shards
+from coordlib.system import ownership
 from coordlib.wire.keys import CLIENT_KEY_PREFIX
 
 __all__ = ["run"]
@@ -126,7 +127,7 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
 
 
 def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]:
-    from coordlib.node.etcd.driver import own_host  # needs an extra
+    from coordlib.node.etcd_log.driver import own_host  # needs an extra
 
     with stored_cluster(values["log"], values["name"], values["secret"]) as stored:
         client = stored.client

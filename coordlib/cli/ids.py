@@ -30,7 +30,7 @@ from coordlib.ids import (
     to_hex,
 )
 from coordlib.machine.ids import IdWindows
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 
 __all__ = ["FORMS", "run", "time_ms"]
 

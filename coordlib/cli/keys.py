@@ -28,12 +28,12 @@ from coordlib import system
 from coordlib.cli.client import format_table
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
-from coordlib.config import check_name, check_secrets
+from coordlib.config.model import check_name, check_secrets
+from coordlib.config.sources import load_secret
 from coordlib.errors import ConfigError, UsageError
 from coordlib.machine.commands import KeyRole
 from coordlib.monitoring.health import Survey, by_shard
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.settings import load_secret
 from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 
 __all__ = ["run"]

@@ -7,9 +7,9 @@ import json
 import re
 import shlex
 
-from coordlib.api.core.routing import shard_for
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
+from coordlib.api.routing import shard_for
 from coordlib.cli.client import Client, format_table
 from coordlib.cli.output import show
 from coordlib.machine.locks import Locks

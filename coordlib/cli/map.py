@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from coordlib.api.core.base import ABSENT
+from coordlib.api.base import ABSENT
 from coordlib.api.maps.map import Map
 from coordlib.cli.client import Client
 from coordlib.cli.output import show, show_error

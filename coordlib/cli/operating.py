@@ -12,18 +12,17 @@ from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from typing import Any, BinaryIO, Final
 
-from coordlib import ownership
 from coordlib.cli.client import Client
 from coordlib.cli.ids import time_ms
 from coordlib.cli.output import show, show_error
 from coordlib.cli.settings import member_arguments, stored_cluster
-from coordlib.config import ClientSettings, Tuning, check_name, check_secrets, milliseconds
+from coordlib.config.model import ClientSettings, Tuning, check_name, check_secrets, milliseconds
 from coordlib.errors import ConfigError, UsageError
 from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.monitoring.health import by_shard
 from coordlib.node.client.driver import ClientDriver
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.node.process.directory import owner_problem
 from coordlib.node.process.restore import (
     known_endpoints,
@@ -39,6 +38,7 @@ from coordlib.storage.base import LogStorage
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
 from coordlib.storage.shards import check_shards
+from coordlib.system import ownership
 
 __all__ = ["run"]
 

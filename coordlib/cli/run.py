@@ -16,7 +16,7 @@ from coordlib import system
 from coordlib.api.locks.grants import Grant
 from coordlib.cli.client import Client
 from coordlib.cli.output import show_error
-from coordlib.config import milliseconds
+from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
 
 __all__ = ["run"]

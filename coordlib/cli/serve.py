@@ -11,19 +11,19 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
 from typing import Any, Final, cast
 
-from coordlib import fork
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.output import show, show_error
 from coordlib.cli.settings import member_arguments
-from coordlib.config import MemberSettings
+from coordlib.config.model import MemberSettings
 from coordlib.errors import ConfigError, FatalError, StartError
 from coordlib.node.client.driver import ClientDriver
-from coordlib.node.common.driver import monotonic_ms
+from coordlib.node.loop import monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, ServerDriver
 from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run
 from coordlib.node.process.server import Server, driver_maker
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
+from coordlib.system import fork
 
 __all__ = ["run"]
 

@@ -6,10 +6,17 @@ import argparse
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from coordlib import fork
-from coordlib.config import ClientSettings, milliseconds
+from coordlib.config.model import ClientSettings, milliseconds
+from coordlib.config.sources import (
+    SETTINGS,
+    convert,
+    load_client,
+    load_member,
+    make_client_settings,
+    option_of,
+)
 from coordlib.errors import StartError
-from coordlib.settings import SETTINGS, convert, load_client, load_member, make_client_settings, option_of
+from coordlib.system import fork
 
 if TYPE_CHECKING:
     from coordlib.node.process.move import StoredCluster

@@ -6,13 +6,13 @@ import argparse
 import json
 import os
 
-from coordlib import fork
 from coordlib.cli.client import format_table
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
 from coordlib.monitoring.health import Survey, by_shard, format_rate, headline_of, problems_of
 from coordlib.monitoring.observer import MonitoringClient
+from coordlib.system import fork
 
 __all__ = ["render", "run"]
 

@@ -6,7 +6,7 @@ import argparse
 from typing import Any
 
 from coordlib import ANY
-from coordlib.api.core.positions import with_part
+from coordlib.api.feeds.positions import with_part
 from coordlib.api.streams.stream import Event
 from coordlib.cli.client import Client
 from coordlib.cli.output import show

@@ -25,7 +25,7 @@ from coordlib.cli.output import show
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
     FORMAT_ID,

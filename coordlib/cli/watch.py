@@ -12,7 +12,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from coordlib.config import ClientSettings
+from coordlib.config.model import ClientSettings
 from coordlib.monitoring.health import format_rate
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.overview import Overview, OverviewTable, take_overview

@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 from typing import Final
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.scope import Scope, ScopeRole, innermost_scope
+from coordlib.api.context.scope import Scope, ScopeRole, innermost_scope
 from coordlib.errors import ConfigError
 
 __all__ = ["cluster_of", "request_scope", "short"]

@@ -17,10 +17,10 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.contrib.common import cluster_of, request_scope
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, join_request, note_response
+from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
+from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
-from coordlib.txn.resources.django import Django, aliases_of, explain_early_release
-from coordlib.txn.resources.django_internals import Connection, View, response_for_exception, wrap_views
 
 __all__ = ["TransactionMiddleware", "id_default", "lock", "register_databases"]
 

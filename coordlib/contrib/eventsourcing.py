@@ -25,7 +25,7 @@ from eventsourcing.persistence import IntegrityError, Notification, StoredEvent,
 from eventsourcing.utils import Environment, EnvType, resolve_topic
 
 import coordlib
-from coordlib.api.core.routing import stream_shard
+from coordlib.api.routing import stream_shard
 from coordlib.contrib.common import cluster_of
 
 __all__ = ["AggregateRecorder", "ApplicationRecorder", "Factory", "ProcessRecorder", "TrackingRecorder"]

@@ -14,9 +14,9 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
-from coordlib import fork
 from coordlib.api.transactions.exports import ExportedCall
 from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
+from coordlib.system import fork
 
 with fork.importing_extra("httpx"):
     # This provides only the base classes. They are untyped, so that type checkers accept a transport in either client.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from coordlib import fork
 from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
+from coordlib.system import fork
 
 with fork.importing_extra("requests"):
     import requests

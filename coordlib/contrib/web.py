@@ -20,7 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.core.scope import Scope, innermost_scope
+from coordlib.api.context.scope import Scope, innermost_scope
 from coordlib.api.transactions.exports import (
     AsyncCalleeTransaction,
     CalleeTransaction,

@@ -30,9 +30,10 @@ from dataclasses import dataclass
 from operator import length_hint
 from typing import Final, Literal, TypeVar, TypeVarTuple, Unpack, overload
 
-from coordlib import fork, system
+from coordlib import system
 from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
 from coordlib.ids.layout import Layout
+from coordlib.system import fork
 
 __all__ = ["IdBlock", "Minter", "MinterInfo", "NeedsWait", "NeedsWindow", "local_clock_ns"]
 

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from coordlib import fork
 from coordlib.errors import IdOverflow, UsageError
+from coordlib.system import fork
 
 __all__ = ["uuid7", "uuid7_time"]
 

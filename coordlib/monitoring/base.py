@@ -8,10 +8,10 @@ from pathlib import PurePath
 from types import CodeType
 from typing import Any, Final, Protocol, TypeVar
 
-from coordlib.config import ClientSettings
+from coordlib.config.model import ClientSettings
 from coordlib.errors import CoordError, LockCancelled, LockTimeout
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 __all__ = ["MonitoredNode", "error_code", "operation_name"]
 
@@ -21,9 +21,9 @@ T = TypeVar("T")
 _PREFIXES: Final = {
     "consumers/consumer_groups": "consumers",
     "consumers/runner": "consumers",
-    "core/feed": "following",
-    "core/routing": "shards",
-    "core/write_buffer": "overlay",
+    "feeds/feed": "following",
+    "api/routing": "shards",
+    "context/write_buffer": "overlay",
     "locks/inspection": "locks",
     "locks/lock": "locks",
     "maps/backends": "maps",

@@ -19,7 +19,7 @@ from coordlib.errors import ConfigError, CoordError
 from coordlib.escaping import printable
 from coordlib.monitoring.base import error_code, operation_name
 from coordlib.monitoring.health import Status
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 __all__ = ["Metrics"]
 

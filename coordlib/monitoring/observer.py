@@ -7,12 +7,12 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final, Self
 
-from coordlib.config import ClientSettings
+from coordlib.config.model import ClientSettings
 from coordlib.machine import commands
 from coordlib.monitoring.health import Survey
 from coordlib.node.client.driver import ClientDriver
-from coordlib.ops.parallel import do_all
-from coordlib.ops.request import Failure, OpGen, Request, Together, run
+from coordlib.operations.parallel import do_all
+from coordlib.operations.request import Failure, OpGen, Request, Together, run
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["MonitoringClient"]

@@ -31,7 +31,7 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.txn.gtid import mint_ms_of, text_of
 
 __all__ = ["MemberOverview", "Overview", "OverviewTable", "take_overview"]

@@ -9,7 +9,7 @@ from typing import Any
 from opentelemetry import trace
 
 from coordlib.monitoring.base import error_code, operation_name
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 __all__ = ["Spans"]
 

@@ -27,7 +27,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
-from coordlib.config import Timing
+from coordlib.config.model import Timing
 from coordlib.errors import ConfigError, CoordError, LockLost, UsageError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
@@ -35,8 +35,8 @@ from coordlib.monitoring.base import MonitoredNode
 from coordlib.monitoring.health import Status
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.overview import take_overview
-from coordlib.node.common.driver import log, monotonic_ms
-from coordlib.ops import request as operations
+from coordlib.node.loop import log, monotonic_ms
+from coordlib.operations import request as operations
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["make_application"]

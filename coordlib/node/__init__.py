@@ -2,11 +2,11 @@
 Members and clients, and the threads and processes that run them.
 
 * `client`: the client that runs behind every cluster object.
-* `member`: the server. Its log is implemented in `log` (Raft on its own disk) or in `etcd`.
+* `member`: the server. Its log is implemented in `raft_log` (on its own disk) or in `etcd_log`.
 * `process`: the process or thread in which a member runs, and the supervisor that starts it.
-* `common`: the node thread, the connections, and calls between applications.
+* `network`: the connections between nodes, and calls between applications.
 * `gossip`: the protocol that replicates eventual maps, with a client side and a member side.
 
 In `client` and `member`, a kernel makes the decisions without doing any I/O, and a driver carries out the resulting
-effects.
+`effects`. Both drivers run the node thread's `loop`.
 """

@@ -18,9 +18,10 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import IO, BinaryIO, Final
 
-from coordlib import ownership, system
+from coordlib import system
 from coordlib.errors import UsageError
 from coordlib.storage.base import FORMAT_VERSION, check_format
+from coordlib.system import ownership
 
 __all__ = ["BackupStream", "BackupWriter", "read_backup"]
 

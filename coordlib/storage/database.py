@@ -26,10 +26,11 @@ from contextlib import ExitStack, closing, suppress
 from typing import Final
 from zlib import crc32
 
-from coordlib import fork, system
+from coordlib import system
 from coordlib.errors import StorageCorrupt, StorageFailed
-from coordlib.ownership import chown_advice
 from coordlib.storage.files import File, PosixFileSystem
+from coordlib.system import fork
+from coordlib.system.ownership import chown_advice
 
 __all__ = ["Database"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
-from coordlib.api.core.codec import encode_value
-from coordlib.api.core.value_types import codec_for
+from coordlib.api.encoding.codec import encode_value
+from coordlib.api.encoding.value_types import codec_for
 from coordlib.api.streams.aggregates import Aggregate, methods_of, replay
 from coordlib.api.streams.events import NewEvent, type_of
 

@@ -15,7 +15,7 @@ from zlib import crc32
 
 import pytest
 
-from coordlib import fork
+from coordlib.system import fork
 
 if TYPE_CHECKING:
     import coordlib
@@ -49,7 +49,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(wrapper=True)  # run before plugins such as pytest-django import the application
 def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None, None, None]:
     if early_config.known_args_namespace.coordlib_local:
-        from coordlib.settings import NOT_WITH_LOCAL_DIR, variable_of
+        from coordlib.config.sources import NOT_WITH_LOCAL_DIR, variable_of
 
         patch = pytest.MonkeyPatch()
         early_config.add_cleanup(patch.undo)

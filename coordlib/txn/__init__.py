@@ -6,5 +6,5 @@ three are written as generators that yield requests and the application's own I/
 replicated log, which `machine/transactions.py` applies. `gtid` explains how transactions (*gtid*) and their branches
 (*bqual*) are named.
 
-Apart from the database adapters in `resources`, this package does not use threads, tasks, sockets or clocks of its own.
+This package has no threads, tasks, sockets or clocks of its own. The database adapters are in `coordlib.databases`.
 """

@@ -1,7 +1,7 @@
 """The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
 
 A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. Adapters for
-databases are in `coordlib.txn.resources`; applications may write their own.
+databases are in `coordlib.databases`; applications may write their own.
 
 A branch goes through the following states, and only receives the calls that are shown::
 
@@ -184,7 +184,7 @@ class Branch(Protocol):
     by default. If a branch has a `mark_as_callee` method, it is called when another application will decide the outcome.
 
     A branch whose driver can send without waiting may provide `in_stages(method) -> Stages | None`. Without doing any
-    I/O yet, this returns the "prepare" or "commit" step as `coordlib.ops.parallel.Stages`, which lets one thread drive
+    I/O yet, this returns the "prepare" or "commit" step as `coordlib.operations.parallel.Stages`, which lets one thread drive
     several branches at once. Each stage may wait only for the reply to the previous stage. If the result is None, the
     ordinary method is called instead.
 

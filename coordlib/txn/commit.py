@@ -41,7 +41,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.ops.request import OpGen, Pause, Request, Together
+from coordlib.operations.request import OpGen, Pause, Request, Together
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_request

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import decode_untrusted, encode
 from coordlib.errors import AuthenticationError
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Do, Request, StepResult, Success
+from coordlib.operations.request import Do, Request, StepResult, Success
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES

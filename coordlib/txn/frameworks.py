@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final, Protocol
 
-from coordlib.ops.request import Do
+from coordlib.operations.request import Do
 
 __all__ = ["UNCOMMITTED", "Framework", "HookContext", "OrmSessions", "frameworks", "like_a_request"]
 

@@ -38,7 +38,7 @@ import struct
 from typing import Final, NamedTuple
 
 from coordlib.errors import invariant
-from coordlib.node.common.lineage import origin_of
+from coordlib.node.lineage import origin_of
 
 __all__ = [
     "EVIDENCE",

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 
 from coordlib.errors import CoordError
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import Failure, OpGen, Request, StepResult, Together
+from coordlib.operations.request import Failure, OpGen, Request, StepResult, Together
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import BranchKey
 from coordlib.wire.messages import RequestKind

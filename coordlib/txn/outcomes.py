@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.machine.transactions import TxStatus
-from coordlib.ops.request import AllShards
+from coordlib.operations.request import AllShards
 
 __all__ = ["ALL_CLOCKS", "ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES"]
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import ResourceNotTwoPhase
-from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, StepResult, Together
+from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, StepResult, Together
 from coordlib.txn.branches import (
     Branch,
     BranchFailed,

@@ -16,12 +16,12 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from coordlib.backoff import backoff
 from coordlib.errors import FatalError, UsageError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import AllShards, Do, OpGen, Pause, Request
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Resource
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.exports import LISTENERS, Callee, Listener

@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
-from coordlib.ops.request import Do, Failure, QueuedCall, Request, StepResult
+from coordlib.operations.request import Do, Failure, QueuedCall, Request, StepResult
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult

@@ -30,9 +30,9 @@ from enum import Enum
 from functools import partial
 from typing import Any, Final
 
-from coordlib.backoff import backoff
 from coordlib.errors import CoordError, UsageError, invariant
-from coordlib.ops.request import Do, OpGen, Together
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import Do, OpGen, Together
 from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
 from coordlib.txn.exports import LISTENERS

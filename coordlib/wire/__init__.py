@@ -9,6 +9,7 @@ transport, a message passes through these modules:
 * `channel.py` authenticates both ends of a connection and seals every batch. `keys.py` derives the keys from the
   cluster secret, and `cose.py` implements the encryption formats.
 * `faults.py` defines the errors for invalid input, and `quarantine.py` ignores peers that keep failing authentication.
+* `transport.py` defines the interface of the transports, which carry the frames.
 
 The byte formats are described in docs/internals/formats.md.
 """

@@ -97,7 +97,7 @@ class ReplyStatus(IntEnum):
     NOT_LEADER = 1  # body: the leader's node id in UTF-8, empty if unknown; the request was not appended
     ERROR = 2  # body: CBOR [code, message, details]; a definite error
     UNKNOWN = 3  # the leader stepped down with the request in its log; send it again with the same sequence
-    # The next two are notices, which are never batched with replies. See `node.common.scheduler`.
+    # The next two are notices, which are never batched with replies. See `node.network.scheduler`.
     BUSY = 4  # the member has queued this client's work
     WANTS_RECEIPT = 5  # body: CBOR [0, member, number]
 

@@ -81,11 +81,11 @@ class FileLedger(Ledger):
 
 def open_ledger(cluster: coordlib.Cluster, name: str, book: Book) -> Ledger:
     if book.kind == "postgres":
-        from coordlib.txn.resources import PostgreSQL
+        from coordlib.databases import PostgreSQL
 
         return Ledger(cluster, book, cluster.resource(PostgreSQL(name, book.address)))
     if book.kind == "mariadb":
-        from coordlib.txn.resources import MariaDB
+        from coordlib.databases import MariaDB
 
         return Ledger(cluster, book, cluster.resource(MariaDB(name, **json.loads(book.address))))
     return FileLedger(cluster, book)

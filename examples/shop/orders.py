@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from coordlib import AsyncCluster, DefiniteError
 from coordlib.contrib.httpx import AsyncTransport
-from coordlib.txn.resources import AsyncSQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy
 
 INVENTORY = os.environ.get("INVENTORY_URL", "http://127.0.0.1:8001")
 

@@ -14,7 +14,7 @@ import pytest
 
 import coordlib
 from coordlib import PermissionDenied
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.node.member.driver import MemberDriver
 from tests.cli.conftest import CommandLine, Members
 from tests.programs import until

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
 from tests.cli.conftest import CommandLine, Members

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 import coordlib
-from coordlib.config import MemberSettings
+from coordlib.config.model import MemberSettings
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.storage.segments import directory_error
 from tests.cli.conftest import SECRET, CommandLine, Members

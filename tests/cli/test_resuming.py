@@ -16,7 +16,7 @@ import pytest
 import coordlib
 import coordlib.types
 from coordlib import cbor
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup

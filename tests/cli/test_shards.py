@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.machine import members as machine
 from coordlib.monitoring.health import Survey, headline_of, problems_of
-from coordlib.node.common.driver import wall_ms
+from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup

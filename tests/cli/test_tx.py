@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coordlib import Cluster
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.cli import tx
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.txn.gtid import (

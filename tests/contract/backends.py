@@ -56,7 +56,7 @@ def shards(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
     So tests can use several names in one atomic step. Streams stay on their own shard.
     """
     tag = next(tag for tag in map(str, itertools.count()) if shard_of(tag, SHARDS))
-    with patch("coordlib.api.core.routing.tag_of", lambda name, default: tag_of(name, default or tag)):
+    with patch("coordlib.api.routing.tag_of", lambda name, default: tag_of(name, default or tag)):
         yield kind.local(shards=SHARDS)
 
 

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import trustme
 
-from coordlib.config import EtcdAddress
+from coordlib.config.model import EtcdAddress
 from coordlib.errors import ConfigError, StartError
-from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.requests import (
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.requests import (
     Compare,
     DeleteOp,
     EtcdReply,

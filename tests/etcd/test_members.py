@@ -102,7 +102,7 @@ def test_a_user_needs_only_the_prefix(secured: Secured) -> None:
 def test_a_start_without_etcd_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, start_timeout=0.2)
     assert_start_fails(cluster, "etcd at 127.0.0.1:1: it refuses connections")
-    monkeypatch.setitem(sys.modules, "coordlib.node.etcd.driver", None)
+    monkeypatch.setitem(sys.modules, "coordlib.node.etcd_log.driver", None)
     with pytest.raises(ConfigError, match=r"coordlib\[etcd\]"):
         Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET)
 
@@ -208,7 +208,7 @@ def test_a_member_and_doctor_warn_about_a_release_with_known_bugs(
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("coordlib.node.etcd.releases._BUGS", [((3,), (99,), "has a bug")])
+    monkeypatch.setattr("coordlib.node.etcd_log.releases._BUGS", [((3,), (99,), "has a bug")])
     for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": etcd_url, "ISOLATION": "thread"}.items():
         monkeypatch.setenv(f"COORDLIB_{name}", value)
     with Cluster.from_env():

@@ -12,8 +12,8 @@ import pytest
 
 from coordlib import Cluster, StartError
 from coordlib.cli import main
-from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.requests import PutOp, Txn
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.requests import PutOp, Txn
 from tests.cli.conftest import SECRET, Members, _no_settings, solo, three
 from tests.etcd.servers import etcdctl, servers
 from tests.programs import until

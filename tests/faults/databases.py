@@ -45,8 +45,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
+from coordlib import databases
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
-from coordlib.txn import resources
 
 TIMEOUT_SECONDS: Final = 3
 FROZEN_SECONDS_MAX: Final = TIMEOUT_SECONDS + 2 + 5 + 5
@@ -268,17 +268,17 @@ class Rig:
             return lambda tx, sql: query(tx.enlist(resource), sql)
 
         def with_sqlalchemy(url: str, **arguments: Any) -> Callable[[Any, str], object]:
-            resource = register(resources.SQLAlchemy(url, create_engine(url, **arguments)))
+            resource = register(databases.SQLAlchemy(url, create_engine(url, **arguments)))
             return lambda tx, sql: tx.enlist(resource).execute(text(sql))
 
         def with_django(alias: str) -> Callable[[Any, str], object]:
-            register(resources.Django(alias, alias=alias))
+            register(databases.Django(alias, alias=alias))
             return lambda tx, sql: query(connections[alias], sql)
 
         first, second = self._databases
         plain = [
-            Writer("psycopg", first, with_driver(resources.PostgreSQL("psycopg", postgresql.dsn()))),
-            Writer("PyMySQL", second, with_driver(resources.MariaDB("PyMySQL", **options))),
+            Writer("psycopg", first, with_driver(databases.PostgreSQL("psycopg", postgresql.dsn()))),
+            Writer("PyMySQL", second, with_driver(databases.MariaDB("PyMySQL", **options))),
         ]
         self._writers = [
             *plain,
@@ -321,9 +321,9 @@ class Rig:
                 self._writers.append(Writer(name, self._databases[0], insert))
                 return self._awrite(cluster, self._writers[-1])
 
-            tasks = [await writer("async psycopg", resources.PostgreSQL("async", postgresql.dsn()), str)]
+            tasks = [await writer("async psycopg", databases.PostgreSQL("async", postgresql.dsn()), str)]
             for driver in ("psycopg", "asyncpg"):
-                resource = resources.AsyncSQLAlchemy(driver, create_async_engine(_url(postgresql, driver)))
+                resource = databases.AsyncSQLAlchemy(driver, create_async_engine(_url(postgresql, driver)))
                 tasks.append(await writer(f"AsyncSQLAlchemy on {driver}", resource, text))
             loop = asyncio.get_running_loop()
             self._task_stats = lambda: asyncio.run_coroutine_threadsafe(cluster.stats(), loop).result()

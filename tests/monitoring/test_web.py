@@ -17,7 +17,7 @@ from urllib.request import urlopen
 import pytest
 
 import coordlib
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.cli.http import CONNECTIONS_MAX, serving
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.monitoring.overview import ROWS_MAX

@@ -12,7 +12,7 @@ from django.test import TestCase, TransactionTestCase
 from django.test.runner import DiscoverRunner
 
 import coordlib
-from coordlib.txn.resources.django import Django
+from coordlib.databases.django.resource import Django
 from tests.orm_suites.results import Result, save
 
 

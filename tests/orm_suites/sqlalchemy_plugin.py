@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, close_all_sessions
 from sqlalchemy.util import greenlet_spawn
 
 import coordlib
-from coordlib.txn.resources import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
 from tests.orm_suites.results import Result, save
 
 _results: dict[str, Result] = defaultdict(Result)

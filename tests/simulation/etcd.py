@@ -11,10 +11,10 @@ from bisect import bisect_left, insort
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.config import MemberSettings
-from coordlib.node.etcd.kernel import EtcdKernel
-from coordlib.node.etcd.layout import EtcdGen
-from coordlib.node.etcd.requests import (
+from coordlib.config.model import MemberSettings
+from coordlib.node.etcd_log.kernel import EtcdKernel
+from coordlib.node.etcd_log.layout import EtcdGen
+from coordlib.node.etcd_log.requests import (
     DeleteOp,
     EtcdReply,
     EtcdRequest,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordlib.api.core.base import Node
+from coordlib.api.base import Node
 from coordlib.api.locks.lock import Acquisition
 from coordlib.api.locks.spec import lock_spec
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 
 def acquire_gen(node: Node, name: str, timeout: float | None, **options: Any) -> OpGen[Acquisition]:

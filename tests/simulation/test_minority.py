@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coordlib.config import Timing
+from coordlib.config.model import Timing
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.violation import Violation

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordlib.backoff import backoff
+from coordlib.operations.backoff import backoff
 
 
 def test_the_pause_doubles_up_to_its_limit_and_stays_there() -> None:

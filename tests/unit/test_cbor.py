@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib import cbor
-from coordlib.api.core.codec import decode_value, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.errors import ProtocolError, RemoteProtocolError
 from coordlib.machine import Limits
 from coordlib.machine.commands import decode_query

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import coordlib
-from coordlib.api.core.codec import (
+from coordlib.api.encoding.codec import (
     KEY_SIZE_BYTES_MAX,
     VALUE_SIZE_BYTES_MAX,
     decode_key,

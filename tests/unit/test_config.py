@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import coordlib
-from coordlib.config import drift_percent
+from coordlib.config.model import drift_percent
 from coordlib.wire.keys import generate_secret
 
 SECRET = generate_secret(bytes)

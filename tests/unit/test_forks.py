@@ -1,4 +1,4 @@
-"""What `coordlib.fork` does in a child, with and without the hooks of the interpreter."""
+"""What `coordlib.system.fork` does in a child, with and without the hooks of the interpreter."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from coordlib import fork
 from coordlib.errors import ForkedError
 from coordlib.ids import standalone
 from coordlib.ids.layout import DEFAULT
 from coordlib.ids.minter import Minter, NeedsWindow
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
+from coordlib.system import fork
 from tests.forking import fork_without_hooks, in_child
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")

@@ -21,7 +21,7 @@ from coordlib.errors import (
     SessionExpired,
 )
 from coordlib.machine.locks import Locks
-from coordlib.ops.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
+from coordlib.operations.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
 
 LEASE_MS = 10_000
 GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)

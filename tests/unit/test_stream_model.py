@@ -12,8 +12,8 @@ from uuid import UUID
 import pytest
 
 import coordlib
-from coordlib.api.core.scope import Scope, ScopeRole, TransactionBlock
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock
+from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.streams.aggregates import SNAPSHOT, _AggregatesBase
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import ANY, EXISTS, ReadingAll, _Reading, _StreamBase, keep_events_gen
@@ -31,7 +31,7 @@ from coordlib.machine import Machine
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead
-from coordlib.ops.request import OpGen, Request
+from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.processes import WALL_MS, ImpatientNode
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind

@@ -26,7 +26,7 @@ BOTH = pytest.mark.parametrize("platform", ["darwin", "win32"])
 
 USE = """
 import asyncio, coordlib
-from coordlib.txn.resources.sqlite import SQLite
+from coordlib.databases.sqlite import SQLite
 
 def use(cluster):
     stock, orders = cluster.map("stock"), SQLite("orders", "orders.db")
@@ -122,7 +122,7 @@ def test_the_watchdog_shuts_down_only_the_watched_socket(platform: str, tmp_path
     """There, sockets have no inode."""
     code = """
 import socket
-from coordlib.txn.resources import watchdog
+from coordlib.databases import watchdog
 with socket.create_server(("127.0.0.1", 0)) as server:
     first, second = (socket.create_connection(server.getsockname()) for _ in range(2))
     watched = watchdog._Socket(first.fileno())
@@ -225,7 +225,7 @@ def test_an_identity_names_one_running_process(child: Child) -> None:
 
 def test_nothing_is_identified_if_proc_shows_another_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     pid = os.getpid()
-    monkeypatch.setattr(system, "os", SimpleNamespace(**{**vars(os), "getpid": os.getppid}))
+    monkeypatch.setattr(system.processes, "os", SimpleNamespace(**{**vars(os), "getpid": os.getppid}))
     assert identify_process(pid) == ""
 
 

@@ -17,9 +17,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.api.core.codec import Unfit
-from coordlib.api.core.value_types import codec_for
-from coordlib.api.core.versions import is_equal, merge
+from coordlib.api.encoding.codec import Unfit
+from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.encoding.versions import is_equal, merge
 
 Fields = list[tuple[str, Any, Callable[[], Any] | None]]  # name, type, and what makes its default
 Define = Callable[[Fields], Any]

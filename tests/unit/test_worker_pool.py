@@ -12,7 +12,7 @@ import pytest
 
 from coordlib.api.transactions.agent import _log_failure
 from coordlib.errors import ClusterClosed, NoQuorum
-from coordlib.ops.pool import WorkerPool
+from coordlib.operations.pool import WorkerPool
 
 
 def test_hanging_work_blocks_only_its_own_thread() -> None:

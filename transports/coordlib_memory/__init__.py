@@ -1,7 +1,7 @@
 """
 An in-process transport that needs no sockets, for `coordlib.local()` and for tests.
 
-Endpoints have the form `memory://name`. `MemoryTransport` implements the whole contract of `coordlib.transport.base`,
+Endpoints have the form `memory://name`. `MemoryTransport` implements the whole contract of `coordlib.wire.transport`,
 including bounded queues, connection events, routes that end, and key checks.
 """
 

@@ -15,9 +15,9 @@ from collections import deque
 from time import monotonic
 from typing import Final
 
-from coordlib import fork
 from coordlib.errors import ClusterClosed, ConfigError, ForkedError, LocalProtocolError, StartError
-from coordlib.transport.base import (
+from coordlib.system import fork
+from coordlib.wire.transport import (
     ConnectionDown,
     ConnectionUp,
     FrameReceived,
@@ -179,7 +179,7 @@ _hub: Final = fork.PerProcess(_Hub)
 
 class MemoryTransport:
     """
-    A `coordlib.transport.base.FrameTransport` that connects nodes within a single process.
+    A `coordlib.wire.transport.FrameTransport` that connects nodes within a single process.
 
     Nothing is encrypted, and `settings.keys` are only compared. Two transports can connect if they have a set of keys
     in common, or if neither has any keys. Otherwise the handshake fails with the reason "wrong-key".

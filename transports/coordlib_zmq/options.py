@@ -7,7 +7,7 @@ from typing import Final
 import zmq
 
 from coordlib.errors import ConfigError
-from coordlib.transport.base import TransportKeys, TransportSettings
+from coordlib.wire.transport import TransportKeys, TransportSettings
 from coordlib_zmq.zap import DOMAIN
 
 __all__ = ["BACKLOG", "FRAME_OVERHEAD", "check", "set_dealer_options", "set_router_options"]

@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coordlib.api.core.base import Node, ask_gen, deadline_of
-from coordlib.api.core.routing import ask_each_gen, count_gen
-from coordlib.config import check_endpoint, check_name
+from coordlib.api.base import Node, ask_gen, deadline_of
+from coordlib.api.routing import ask_each_gen, count_gen
+from coordlib.config.model import check_endpoint, check_name
 from coordlib.errors import (
     CommitTimeout,
     ConditionFailed,
@@ -19,7 +19,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import members as machine
 from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRecord
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
 

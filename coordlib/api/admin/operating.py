@@ -9,13 +9,13 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib import cbor
-from coordlib.api.core.base import Node, Revision, ask_gen
-from coordlib.api.core.routing import ask_each_gen, count_gen
-from coordlib.config import check_name
+from coordlib.api.base import Node, Revision, ask_gen
+from coordlib.api.routing import ask_each_gen, count_gen
+from coordlib.config.model import check_name
 from coordlib.errors import CommitTimeout, ConditionFailed, UsageError
 from coordlib.machine.map_arguments import HISTORY_SIZES
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import Do, OpGen, Pause
+from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.storage.backups import BackupStream, BackupWriter
 from coordlib.wire.messages import Piece, RequestKind
 

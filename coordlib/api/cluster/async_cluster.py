@@ -10,15 +10,14 @@ from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.admin.members import AsyncMembers
 from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
+from coordlib.api.base import NOT_GIVEN, AsyncBlock
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup
 from coordlib.api.consumers.projections import AsyncProjection
-from coordlib.api.core.base import NOT_GIVEN, AsyncBlock
-from coordlib.api.core.codec import Codec
-from coordlib.api.core.routing import shard_for
-from coordlib.api.core.scope import Hook, current_scope, start_hook
-from coordlib.api.core.values import K, V
+from coordlib.api.context.scope import Hook, current_scope, start_hook
+from coordlib.api.encoding.codec import Codec
+from coordlib.api.encoding.values import K, V
 from coordlib.api.ids import AsyncIds, Generators
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import GrantCallback
@@ -34,6 +33,7 @@ from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.recipes.elections import AsyncElection, LeaderOnly, once_per_gen
 from coordlib.api.recipes.groups import AsyncGroup
 from coordlib.api.recipes.leases import AsyncLease
+from coordlib.api.routing import shard_for
 from coordlib.api.streams.aggregates import A, AsyncAggregates
 from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
 from coordlib.api.streams.subscriptions import AsyncSubscription
@@ -43,7 +43,7 @@ from coordlib.api.transactions.initiator import Options, TransactionOptions, out
 from coordlib.api.transactions.services import AsyncService, service_for
 from coordlib.api.transactions.transaction import AsyncTransaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
-from coordlib.ops.aio import asyncio
+from coordlib.operations.aio import asyncio
 from coordlib.txn.branches import Resource
 from coordlib.txn.exports import CallName
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from coordlib.api.core.base import Background
-from coordlib.ops.aio import asyncio, running_loop
+from coordlib.api.base import Background
+from coordlib.operations.aio import asyncio, running_loop
 
 __all__ = ["BackgroundWork"]
 

@@ -17,27 +17,28 @@ from typing import (
     cast,
 )
 
-from coordlib import fork, system
+from coordlib import system
+from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.core.base import NodeDriver, Stalls
-from coordlib.api.core.scope import Hook, check_hook, current_scope
+from coordlib.api.context.scope import Hook, check_hook, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
 from coordlib.api.transactions.services import check_service_name, remember_service_name
-from coordlib.config import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
+from coordlib.config.model import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
+from coordlib.config.sources import load_client, load_member, make_client_settings, timing_of
 from coordlib.errors import (
     ConfigError,
     UsageError,
 )
 from coordlib.node.client.driver import ClientDriver, KnownCluster
-from coordlib.settings import load_client, load_member, make_client_settings, timing_of
 from coordlib.sharding import check_count
-from coordlib.transport.registry import find_transport
+from coordlib.system import fork
 from coordlib.txn.branches import Resource
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.transport import find_transport
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -268,7 +269,7 @@ class ClusterBase:
 
     def resource(self, resource: R) -> R:
         """
-        Register a database (see `coordlib.txn.resources`), and return it.
+        Register a database (see `coordlib.databases`), and return it.
 
         Every process that uses the database must register it, although a forked child inherits the registration. This
         method neither connects to the database nor starts the cluster, so you can call it at module level, and errors in the
@@ -286,7 +287,7 @@ class ClusterBase:
         """
         if not all(hasattr(resource, name) for name in ("name", "tag", "prepared", "finish")):
             raise UsageError(
-                f"a {type(resource).__name__} is not a resource: use a class from coordlib.txn.resources, "
+                f"a {type(resource).__name__} is not a resource: use a class from coordlib.databases, "
                 "for example PostgreSQL(name, conninfo)"
             )
 

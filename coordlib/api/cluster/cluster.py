@@ -22,15 +22,14 @@ from typing import (
 
 from coordlib.api.admin.members import Members
 from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
+from coordlib.api.base import NOT_GIVEN
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import ConsumerGroup
 from coordlib.api.consumers.projections import Projection
-from coordlib.api.core.base import NOT_GIVEN
-from coordlib.api.core.codec import Codec
-from coordlib.api.core.routing import shard_for
-from coordlib.api.core.scope import Hook, current_scope
-from coordlib.api.core.values import K, V
+from coordlib.api.context.scope import Hook, current_scope
+from coordlib.api.encoding.codec import Codec
+from coordlib.api.encoding.values import K, V
 from coordlib.api.ids import Generators, Ids
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
@@ -46,6 +45,7 @@ from coordlib.api.recipes.barriers import Barrier, Latch
 from coordlib.api.recipes.elections import Election, LeaderOnly, once_per_gen
 from coordlib.api.recipes.groups import Group
 from coordlib.api.recipes.leases import Lease
+from coordlib.api.routing import shard_for
 from coordlib.api.streams.aggregates import A, Aggregates
 from coordlib.api.streams.stream import Event, ReadingAll, Stream, keep_events_gen
 from coordlib.api.streams.subscriptions import Subscription

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, runtime_checkable
 
-from coordlib.api.core.base import Component, Node
+from coordlib.api.base import Component, Node
 
 __all__ = ["Components"]
 

@@ -11,20 +11,19 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, TypeVar
 
-from coordlib import fork
+from coordlib.api.base import NOT_GIVEN, AnyComponent, Background, Node, NodeDriver, PersistentComponent
 from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.cluster.runtime import Runtime, RuntimeState
 from coordlib.api.cluster.shards import Shards
-from coordlib.api.core.base import NOT_GIVEN, AnyComponent, Background, Node, NodeDriver, PersistentComponent
-from coordlib.api.core.routing import sender
-from coordlib.config import ClientSettings, Timing
+from coordlib.api.routing import sender
+from coordlib.config.model import ClientSettings, Timing
 from coordlib.errors import CoordError, ForkedError, NoQuorum, UsageError
 from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.client.driver import ClientDriver
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
-from coordlib.ops.tasks import arun
-from coordlib.system import monotonic_ms
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
+from coordlib.operations.tasks import arun
+from coordlib.system import fork, monotonic_ms
 
 __all__ = ["ClusterNode"]
 

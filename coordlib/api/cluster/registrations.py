@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from coordlib.api.core.base import NodeDriver
-from coordlib.backoff import backoff
+from coordlib.api.base import NodeDriver
 from coordlib.errors import StorageFailed, UsageError
-from coordlib.ops.pool import join
+from coordlib.operations.backoff import backoff
+from coordlib.operations.pool import join
 
 __all__ = ["Registrar", "Registration"]
 

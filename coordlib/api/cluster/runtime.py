@@ -23,17 +23,17 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from coordlib import fork
+from coordlib.api.base import NOT_GIVEN, Component, Node, NodeDriver
 from coordlib.api.cluster.background import BackgroundWork
 from coordlib.api.cluster.components import Components
 from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.cluster.shards import ShardNode, Shards
-from coordlib.api.core.base import NOT_GIVEN, Component, Node, NodeDriver
-from coordlib.api.core.routing import Router
-from coordlib.config import milliseconds
+from coordlib.api.routing import Router
+from coordlib.config.model import milliseconds
 from coordlib.errors import ClusterClosed, FatalError
 from coordlib.node.client.driver import ClientDriver
-from coordlib.ops.request import run
+from coordlib.operations.request import run
+from coordlib.system import fork
 
 __all__ = ["Runtime", "RuntimeState"]
 

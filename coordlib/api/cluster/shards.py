@@ -1,7 +1,7 @@
 """
 The nodes of a cluster object, one for each shard. They start and stop together.
 
-The node of shard 0 is the one that the application holds. `coordlib.api.core.routing` decides which shard gets a request.
+The node of shard 0 is the one that the application holds. `coordlib.api.routing` decides which shard gets a request.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
-from coordlib.api.core.base import NodeDriver
+from coordlib.api.base import NodeDriver
 from coordlib.node.client.driver import ClientDriver
 
 __all__ = ["ShardNode", "Shards"]

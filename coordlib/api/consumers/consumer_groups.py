@@ -29,11 +29,11 @@ from itertools import count
 from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
+from coordlib.api.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn
-from coordlib.api.core.base import Node, deadline_of, retry_in_outage_gen
-from coordlib.api.core.codec import decode_value, encode_value
-from coordlib.api.core.positions import (
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.feeds.positions import (
     distance,
     earliest,
     index_of,
@@ -43,16 +43,16 @@ from coordlib.api.core.positions import (
     reaches,
     storable,
 )
-from coordlib.api.core.routing import shard_for
 from coordlib.api.recipes.groups import Roster
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, unique_name
+from coordlib.api.routing import shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import BatchSubscription
-from coordlib.backoff import backoff
-from coordlib.config import milliseconds
+from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
-from coordlib.ops.request import FOREVER_MS, OpGen, Pause
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 from coordlib.txn.frameworks import like_a_request
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent"]

@@ -11,8 +11,8 @@ from typing import Any, TypeAlias
 from coordlib.api.streams.events import reader_of
 from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import Do, OpGen
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import Do, OpGen
 
 __all__ = ["Handler", "Handlers", "call", "check_handler"]
 

@@ -18,16 +18,16 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from coordlib.api.base import Node, deadline_of, ensure_running, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
-from coordlib.api.core.base import Node, deadline_of, ensure_running, retry_in_outage_gen
-from coordlib.api.core.positions import distance, latest, reaches, storable
-from coordlib.api.core.routing import root_of, shard_for
+from coordlib.api.feeds.positions import distance, latest, reaches, storable
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
+from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
@@ -41,7 +41,7 @@ from coordlib.errors import (
     RevisionCompacted,
     UsageError,
 )
-from coordlib.ops.request import Do, OpGen
+from coordlib.operations.request import Do, OpGen
 from coordlib.txn.frameworks import like_a_request
 
 __all__ = ["AsyncProjection", "Projection"]

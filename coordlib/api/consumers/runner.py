@@ -17,13 +17,13 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from typing import Final, Protocol, Self, TypeAlias, TypeVar
 
-from coordlib.api.core.base import AsyncBlock, Node, Stalls, ensure_running
-from coordlib.api.core.routing import root_of
-from coordlib.backoff import backoff
-from coordlib.config import plain_name
+from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
+from coordlib.api.routing import root_of
+from coordlib.config.model import plain_name
 from coordlib.errors import ClusterClosed, ForkedError
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.aio import asyncio
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import OpGen, Pause
 
 __all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]
 

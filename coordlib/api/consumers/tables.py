@@ -1,7 +1,7 @@
 """
 Projection views that are stored in a SQL database. Their checkpoints are in the table `coordlib_projections`.
 
-With a database server, each transaction is a branch of a resource (see `txn.resources`) that commits in one phase. As a
+With a database server, each transaction is a branch of a resource (see `databases`) that commits in one phase. As a
 result, the server aborts the transaction at its timeout even if this process freezes, and the transaction cannot commit
 after a statement has failed.
 
@@ -18,10 +18,10 @@ from contextlib import contextmanager, suppress
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
-from coordlib import fork
-from coordlib.api.core.positions import parts_of, with_part
+from coordlib import databases
+from coordlib.api.feeds.positions import parts_of, with_part
 from coordlib.errors import ConditionFailed, UsageError
-from coordlib.txn import resources
+from coordlib.system import fork
 from coordlib.txn.gtid import TAG_SIZE, BranchName
 
 __all__ = ["DatabaseView", "Mark", "overtaken"]
@@ -95,10 +95,10 @@ class DatabaseView:
         connection = self._connection
         if "psycopg" in self._drivers:
             with fork.importing:
-                return resources.PostgreSQL(self._name, connect=connect)
+                return databases.PostgreSQL(self._name, connect=connect)
         if "pymysql" in self._drivers:
             with fork.importing:
-                mariadb = resources.MariaDB(
+                mariadb = databases.MariaDB(
                     self._name, connect=connect, idle_max=0, has_markers=False, is_durable=False
                 )
             mariadb.open(bytes(TAG_SIZE))  # nothing is prepared, so no cluster recovers its branches

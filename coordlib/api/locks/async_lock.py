@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 
-from coordlib.api.core.base import AsyncBlock
+from coordlib.api.base import AsyncBlock
 from coordlib.api.locks import inspection
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.lock import LockBase, Owner
 from coordlib.errors import LockCancelled, LockTimeout
-from coordlib.ops.aio import asyncio
+from coordlib.operations.aio import asyncio
 
 __all__ = ["AsyncLock"]
 

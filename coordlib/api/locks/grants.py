@@ -13,11 +13,11 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from coordlib.api.core.base import Node, Token
-from coordlib.api.core.guards import Fence
+from coordlib.api.base import Node, Token
+from coordlib.api.context.guards import Fence
 from coordlib.errors import FlavourError
-from coordlib.ops.pool import WorkerPool
-from coordlib.ops.request import OpGen
+from coordlib.operations.pool import WorkerPool
+from coordlib.operations.request import OpGen
 from coordlib.txn.frameworks import like_a_request
 
 __all__ = ["Grant", "GrantCallback", "GrantCallbacks", "GrantState"]

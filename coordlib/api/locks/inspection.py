@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.base import Node, ask_gen
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeout
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
-from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["Contender", "LockInfo", "break_gen", "contenders_gen", "explain_gen", "info_gen", "locked_gen"]

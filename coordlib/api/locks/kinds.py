@@ -11,14 +11,14 @@ import threading
 from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from coordlib.api.core.routing import root_of
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.lock import Acquisition, Hold, Lock, LockBase, Owner, context_holds
 from coordlib.api.locks.spec import LockSpec
+from coordlib.api.routing import root_of
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
-from coordlib.ops.aio import asyncio, running_loop
-from coordlib.ops.request import SessionState
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.request import SessionState
 
 __all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Semaphore"]
 

@@ -10,7 +10,7 @@ Three kinds of objects take part:
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
-requests, so that threads, tasks and the simulator run the same code (see `coordlib.ops.request`).
+requests, so that threads, tasks and the simulator run the same code (see `coordlib.operations.request`).
 
 Invariant: this process asks the cluster to release a lock only after its grant has stopped reporting "held".
 """
@@ -28,8 +28,8 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 from weakref import WeakSet, ref
 
-from coordlib.api.core.base import RETRY_INTERVAL_SECONDS, Node, Token
-from coordlib.api.core.guards import Fence
+from coordlib.api.base import RETRY_INTERVAL_SECONDS, Node, Token
+from coordlib.api.context.guards import Fence
 from coordlib.api.locks import inspection
 from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState
 from coordlib.api.locks.inspection import Contender, LockInfo
@@ -52,8 +52,8 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Locks
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import (
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import (
     FOREVER_MS,
     Expiry,
     GrantWait,

@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from coordlib.api.core.base import AsyncBlock, Node
-from coordlib.api.core.decorators import check_function, check_result
+from coordlib.api.base import AsyncBlock, Node
+from coordlib.api.decorators import check_function, check_result
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock, LockBase
 from coordlib.api.locks.spec import LockName, LockSpec, lock_spec
 from coordlib.errors import LockTimeout, UsageError
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 __all__ = ["AsyncTryLock", "SkippingDecorator", "TryLock", "locked"]
 

@@ -7,11 +7,11 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypedDict, Unpack
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.codec import encode_name
-from coordlib.api.core.routing import shard_for, together
+from coordlib.api.base import Node
+from coordlib.api.encoding.codec import encode_name
 from coordlib.api.locks.grants import GrantCallback
-from coordlib.config import milliseconds, plain_name
+from coordlib.api.routing import shard_for, together
+from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.machine.locks import DELAY_MS_MAX, NAMES_MAX, SHARED
 

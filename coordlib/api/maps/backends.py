@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
-from coordlib.api.core.guards import EncodedGuard
-from coordlib.api.core.write_buffer import WriteBuffer, scan_gen
-from coordlib.config import milliseconds
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.context.guards import EncodedGuard
+from coordlib.api.context.write_buffer import WriteBuffer, scan_gen
+from coordlib.api.encoding.codec import EVERYTHING, Span, decode_key, decode_value, encode_value
+from coordlib.config.model import milliseconds
 from coordlib.errors import ClusterClosed, CommitTimeout, CoordError, KeyExists, UsageError
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
 __all__ = [

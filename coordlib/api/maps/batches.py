@@ -19,18 +19,18 @@ from __future__ import annotations
 from functools import reduce
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
-from coordlib.api.core.base import Node, Revision, ask_gen
-from coordlib.api.core.codec import decode_key, encode_key
-from coordlib.api.core.guards import Guard, fence_of
-from coordlib.api.core.routing import root_of, together
-from coordlib.api.core.scope import current_buffer
+from coordlib.api.base import Node, Revision, ask_gen
+from coordlib.api.context.guards import Guard, fence_of
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.encoding.codec import decode_key, encode_key
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
+from coordlib.api.routing import root_of, together
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncBatch", "Batch", "BatchResult", "Delete", "Equals", "Put", "Unchanged"]

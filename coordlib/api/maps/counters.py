@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import encode_name
-from coordlib.api.core.guards import EncodedGuard, Guard, guard_of
-from coordlib.api.core.routing import shard_for
-from coordlib.api.core.scope import current_buffer
-from coordlib.api.core.write_buffer import WriteBuffer
-from coordlib.config import plain_name
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.context.guards import EncodedGuard, Guard, guard_of
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import encode_name
+from coordlib.api.routing import shard_for
+from coordlib.config.model import plain_name
 from coordlib.errors import UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.counters import Counters
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncCounter", "Counter"]

@@ -16,8 +16,9 @@ from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import NOT_GIVEN, Node, Revision, deadline_of
-from coordlib.api.core.codec import (
+from coordlib.api.base import NOT_GIVEN, Node, Revision, deadline_of
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.encoding.codec import (
     EVERYTHING,
     Codec,
     Unfit,
@@ -26,13 +27,12 @@ from coordlib.api.core.codec import (
     encode_name,
     key_range,
 )
-from coordlib.api.core.scope import current_buffer
-from coordlib.api.core.values import HasValues, K, V
-from coordlib.api.core.versions import merge_all
+from coordlib.api.encoding.values import HasValues, K, V
+from coordlib.api.encoding.versions import merge_all
 from coordlib.api.maps.map import updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
-from coordlib.config import milliseconds
+from coordlib.config.model import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
 from coordlib.eventual.clock import milliseconds_of
 from coordlib.eventual.replica import Contents, Replica, Watcher
@@ -44,7 +44,7 @@ from coordlib.eventual.strategies import (
     Stamp,
     strategy_number,
 )
-from coordlib.ops.request import Join, OpGen, Request, run, wake_all
+from coordlib.operations.request import Join, OpGen, Request, run, wake_all
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncEventualMap", "EventualMap"]
@@ -52,7 +52,7 @@ __all__ = ["AsyncEventualMap", "EventualMap"]
 if TYPE_CHECKING:
     from typing import Unpack
 
-    from coordlib.api.core.values import DefaultOrNone, DefaultOrNothing
+    from coordlib.api.encoding.values import DefaultOrNone, DefaultOrNothing
 
 log = logging.getLogger("coordlib")
 

@@ -24,13 +24,12 @@ from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack, cast
 
-from coordlib.api.core.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
-from coordlib.api.core.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
-from coordlib.api.core.guards import Guard, guard_of
-from coordlib.api.core.routing import shard_for
-from coordlib.api.core.scope import current_buffer
-from coordlib.api.core.values import HasValues, K, V
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
+from coordlib.api.context.guards import Guard, guard_of
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
+from coordlib.api.encoding.values import HasValues, K, V
 from coordlib.api.maps.backends import (
     KeyExpiry,
     MapBackend,
@@ -42,11 +41,12 @@ from coordlib.api.maps.backends import (
 )
 from coordlib.api.maps.ranges import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, only, revision_gen, wait_for_gen
-from coordlib.config import milliseconds
+from coordlib.api.routing import shard_for
+from coordlib.config.model import milliseconds
 from coordlib.errors import FlavourError, KeyMissing, RevisionCompacted, UsageError
 from coordlib.machine.commands import INT_RANGE, UINT_MAX
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -64,7 +64,7 @@ __all__ = [
 if TYPE_CHECKING:
     from typing import Never
 
-    from coordlib.api.core.values import DefaultOrNone, DefaultOrNothing
+    from coordlib.api.encoding.values import DefaultOrNone, DefaultOrNothing
 
 _NONE: Never = cast("Never", None)
 

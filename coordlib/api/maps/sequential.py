@@ -15,20 +15,20 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.core.base import Absent, Node, Revision
-from coordlib.api.core.codec import CANONICAL, Codec, encode_key
-from coordlib.api.core.routing import shard_for
-from coordlib.api.core.scope import current_block, current_buffer
-from coordlib.api.core.values import K, V
+from coordlib.api.base import Absent, Node, Revision
+from coordlib.api.context.scope import current_block, current_buffer
+from coordlib.api.encoding.codec import CANONICAL, Codec, encode_key
+from coordlib.api.encoding.values import K, V
 from coordlib.api.maps.backends import LocalMap, reach_gen
 from coordlib.api.maps.map import AsyncMap, Map, _MapBase
 from coordlib.api.maps.watches import revision_gen
+from coordlib.api.routing import shard_for
 from coordlib.errors import CoordError
 from coordlib.machine.maps import VALUE_AT
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 if TYPE_CHECKING:
-    from coordlib.api.core.values import DefaultOrNone
+    from coordlib.api.encoding.values import DefaultOrNone
 
 __all__ = ["AsyncSequentialMap", "SequentialMap"]
 

@@ -1,4 +1,4 @@
-"""Watches, which deliver every change to a range of keys once and in order. `core.feed` resumes them after failures."""
+"""Watches, which deliver every change to a range of keys once and in order. `feeds.feed` resumes them after failures."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.core.base import (
+from coordlib.api.base import (
     ABSENT,
     Absent,
     Node,
@@ -23,9 +23,9 @@ from coordlib.api.core.base import (
     ensure_running,
     retry_in_outage_gen,
 )
-from coordlib.api.core.codec import Span, decode_key, encode_key, encode_name
-from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
-from coordlib.api.core.write_buffer import scan_gen
+from coordlib.api.context.write_buffer import scan_gen
+from coordlib.api.encoding.codec import Span, decode_key, encode_key, encode_name
+from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -42,8 +42,8 @@ from coordlib.machine import commands
 from coordlib.machine.history import split_page
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import Do, OpGen, OrderedQuery, Pause
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import Do, OpGen, OrderedQuery, Pause
 from coordlib.txn.frameworks import like_a_request
 from coordlib.wire.messages import RequestKind
 

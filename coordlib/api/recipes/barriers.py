@@ -17,11 +17,11 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Final
 
-from coordlib.api.core.base import AsyncBlock, Node, deadline_of, retry_in_outage_gen
-from coordlib.api.core.codec import decode_value, encode_name, encode_value
-from coordlib.api.core.routing import shard_for
+from coordlib.api.base import AsyncBlock, Node, deadline_of, retry_in_outage_gen
+from coordlib.api.encoding.codec import decode_value, encode_name, encode_value
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, unique_name
-from coordlib.config import plain_name
+from coordlib.api.routing import shard_for
+from coordlib.config.model import plain_name
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
@@ -35,8 +35,8 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.maps import Maps
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import Do, OpGen, Request
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import Do, OpGen, Request
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncBarrier", "AsyncLatch", "Barrier", "Latch"]

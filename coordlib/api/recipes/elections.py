@@ -15,10 +15,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, overload
 
-from coordlib.api.core.base import AsyncBlock, Node, Token, ask_gen
-from coordlib.api.core.codec import NAME_SIZE_BYTES_MAX, decode_value, encode_key, encode_name, encode_value
-from coordlib.api.core.decorators import check_function, check_result
-from coordlib.api.core.routing import shard_for
+from coordlib.api.base import AsyncBlock, Node, Token, ask_gen
+from coordlib.api.decorators import check_function, check_result
+from coordlib.api.encoding.codec import (
+    NAME_SIZE_BYTES_MAX,
+    decode_value,
+    encode_key,
+    encode_name,
+    encode_value,
+)
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
 from coordlib.api.locks.inspection import info_gen
@@ -26,7 +31,8 @@ from coordlib.api.locks.lock import Acquisition, Hold, Lock, Owner
 from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
-from coordlib.config import milliseconds, plain_name
+from coordlib.api.routing import shard_for
+from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import (
     CoordError,
     KeyExists,
@@ -36,7 +42,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.locks import Locks
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]

@@ -17,13 +17,13 @@ from hashlib import blake2b
 from itertools import count
 from typing import Any, TypeVar
 
-from coordlib.api.core.base import Node, NodeDriver
-from coordlib.api.core.codec import decode_value, encode_key, encode_name, encode_value
-from coordlib.api.core.routing import shard_for
+from coordlib.api.base import Node, NodeDriver
+from coordlib.api.encoding.codec import decode_value, encode_key, encode_name, encode_value
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer, unique_name
-from coordlib.config import plain_name
+from coordlib.api.routing import shard_for
+from coordlib.config.model import plain_name
 from coordlib.errors import CoordError, QuotaExceeded
-from coordlib.ops.request import OpGen, Request, RequestDriver, SessionState, SessionView
+from coordlib.operations.request import OpGen, Request, RequestDriver, SessionState, SessionView
 
 __all__ = ["AsyncGroup", "Group", "Roster"]
 

@@ -13,11 +13,11 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
-from coordlib.api.core.base import Node, Token
-from coordlib.api.core.codec import encode_key, encode_name, encode_value
-from coordlib.api.core.routing import shard_for
+from coordlib.api.base import Node, Token
+from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import undo_write, unique_name
+from coordlib.api.routing import shard_for
 from coordlib.errors import (
     CoordError,
     DefiniteError,
@@ -29,7 +29,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import OpGen, Request, Withdrawal, start
+from coordlib.operations.request import OpGen, Request, Withdrawal, start
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncLease", "Lease", "LeaseGrant"]

@@ -14,17 +14,17 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import decode_key, encode_key, encode_name, key_range
-from coordlib.api.core.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.encoding.codec import decode_key, encode_key, encode_name, key_range
+from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.maps.watches import MapFeed
-from coordlib.config import plain_name
+from coordlib.config.model import plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
 __all__ = [

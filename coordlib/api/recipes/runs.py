@@ -16,11 +16,11 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import decode_key, decode_value, encode_key, encode_name, encode_value
-from coordlib.api.core.routing import shard_for
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.encoding.codec import decode_key, decode_value, encode_key, encode_name, encode_value
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import unique_name
+from coordlib.api.routing import shard_for
 from coordlib.errors import (
     ConfigError,
     CoordError,

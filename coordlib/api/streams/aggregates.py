@@ -19,12 +19,12 @@ from functools import cache
 from itertools import chain
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.routing import stream_shard
+from coordlib.api.base import Node
+from coordlib.api.routing import stream_shard
 from coordlib.api.streams.backends import streams_of
 from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent
 from coordlib.api.streams.snapshots import Snapshots
-from coordlib.config import plain_name
+from coordlib.config.model import plain_name
 from coordlib.errors import (
     CoordError,
     FlavourError,
@@ -33,7 +33,7 @@ from coordlib.errors import (
     VersionConflict,
 )
 from coordlib.machine.limits import Limits
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 
 __all__ = ["Aggregate", "Aggregates", "AsyncAggregates", "methods_of", "replay"]
 

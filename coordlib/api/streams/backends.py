@@ -8,13 +8,13 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid5
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import decode_value, encode_name, encode_value
-from coordlib.api.core.guards import EncodedGuard
-from coordlib.api.core.positions import join, part_of, parts_of, widen_error, with_part
-from coordlib.api.core.routing import Shard, ask_each_gen, count_gen
-from coordlib.api.core.scope import current_buffer
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.context.guards import EncodedGuard
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import decode_value, encode_name, encode_value
+from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
+from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import (
     LockLost,
@@ -29,7 +29,7 @@ from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.gaps import check_not_lost, without_gaps
 from coordlib.machine.streams import ANY, EXISTS, EventFields, StoredEvent, Streams, check_digest, fields_of
-from coordlib.ops.request import OpGen, Request
+from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["Page", "ReplicatedStreams", "streams_of", "unpack"]

@@ -27,9 +27,9 @@ from typing import (
     overload,
 )
 
-from coordlib.api.core.codec import Unfit, decode_value, encode_value
-from coordlib.api.core.value_types import codec_for
-from coordlib.config import plain_name
+from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.value_types import codec_for
+from coordlib.config.model import plain_name
 from coordlib.errors import UsageError, ValueUnreadable
 
 __all__ = [

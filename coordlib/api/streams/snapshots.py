@@ -17,9 +17,9 @@ from functools import cached_property
 from hashlib import blake2b
 from typing import Any
 
-from coordlib.api.core.codec import decode_value, encode_value
-from coordlib.api.core.value_types import codec_for, describe, field_names
-from coordlib.api.core.versions import known_part
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.encoding.value_types import codec_for, describe, field_names
+from coordlib.api.encoding.versions import known_part
 from coordlib.api.streams.events import EventMethod, RecordedEvent
 from coordlib.errors import UsageError
 

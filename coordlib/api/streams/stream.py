@@ -14,20 +14,20 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.codec import encode_name, encode_value
-from coordlib.api.core.guards import Guard, guard_of
-from coordlib.api.core.positions import part_of, widen_error, with_part
-from coordlib.api.core.routing import ask_each_gen, count_gen, stream_shard
-from coordlib.api.core.scope import current_buffer
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.context.guards import Guard, guard_of
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import encode_name, encode_value
+from coordlib.api.feeds.positions import part_of, widen_error, with_part
+from coordlib.api.routing import ask_each_gen, count_gen, stream_shard
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
-from coordlib.config import milliseconds, plain_name
+from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import RevisionCompacted, UsageError
 from coordlib.machine import streams as machine
 from coordlib.machine.commands import UINT_MAX
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""Subscriptions, which deliver past and future events of all streams once and in order. `core.feed` resumes them."""
+"""Subscriptions, which deliver past and future events of all streams once and in order. `feeds.feed` resumes them."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase, ShardsFeed
-from coordlib.api.core.positions import join, with_part
-from coordlib.api.core.routing import count_gen, root_of
+from coordlib.api.base import Node
+from coordlib.api.feeds.feed import AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase, ShardsFeed
+from coordlib.api.feeds.positions import join, with_part
+from coordlib.api.routing import count_gen, root_of
 from coordlib.api.streams.backends import unpack
 from coordlib.api.streams.stream import Event, Readers, encode_category
 from coordlib.errors import UsageError
 from coordlib.machine.commands import decode_reply
 from coordlib.machine.streams import StoredEvent, Streams
-from coordlib.ops.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
+from coordlib.operations.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]

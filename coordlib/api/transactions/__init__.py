@@ -3,7 +3,7 @@ The caller's side of transactions and services. The commit protocol itself is in
 
 A transaction is composed of three parts:
 
-* Its **scope** (`coordlib.api.core.scope`) says which code is inside it, and holds its hooks and pending writes.
+* Its **scope** (`coordlib.api.context.scope`) says which code is inside it, and holds its hooks and pending writes.
 * Its **life cycle** (`lifecycle`) is the state machine that runs from the start of a block to its end.
 * Its **finisher** does the work at the end. An `initiator` commits, a `callee` votes, and a nested block only joins.
 

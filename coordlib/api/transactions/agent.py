@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from coordlib.api.core.base import Node
+from coordlib.api.base import Node
 from coordlib.api.transactions.gtids import GtidSource
 from coordlib.errors import (
     ClusterClosed,
@@ -34,9 +34,9 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.transactions import Transactions
-from coordlib.ops.aio import asyncio
-from coordlib.ops.pool import WorkerPool, join
-from coordlib.ops.request import FOREVER_MS, OpGen, Request
+from coordlib.operations.aio import asyncio
+from coordlib.operations.pool import WorkerPool, join
+from coordlib.operations.request import FOREVER_MS, OpGen, Request
 from coordlib.txn.branches import Resource
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import mint_ms_of, text_of

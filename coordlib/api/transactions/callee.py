@@ -13,17 +13,17 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Final, Protocol
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.routing import sender
-from coordlib.api.core.scope import Scope, ScopeRole, current_block
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.base import Node
+from coordlib.api.context.scope import Scope, ScopeRole, current_block
+from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.lock import enter_keeper
+from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.initiator import TIMEOUT_MS_MAX
 from coordlib.api.transactions.locks import TransactionLocks
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import OpGen, run
-from coordlib.ops.tasks import arun, wait_in_loop
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import OpGen, run
+from coordlib.operations.tasks import arun, wait_in_loop
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import abandon_branches, next_flush
 from coordlib.txn.service import ServiceReply, Status, text_of_error

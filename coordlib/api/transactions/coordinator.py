@@ -6,11 +6,11 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.scope import Scope
+from coordlib.api.base import Node
+from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import IndeterminateError, ServiceError, TransactionConflict
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.txn.gtid import node_tag
 
 __all__ = ["Coordinator"]

@@ -6,21 +6,21 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.decorators import check_function, check_result
-from coordlib.api.core.routing import sender
-from coordlib.api.core.scope import innermost_scope
-from coordlib.api.core.turns import Turn
+from coordlib.api.base import Node
+from coordlib.api.context.scope import innermost_scope
+from coordlib.api.context.turns import Turn
+from coordlib.api.decorators import check_function, check_result
+from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.initiator import Options, TransactionInitiator, join_or_begin
 from coordlib.api.transactions.lifecycle import Finisher, Lifecycle
 from coordlib.api.transactions.locks import LockHistory
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
-from coordlib.backoff import backoff
 from coordlib.errors import DefiniteError, FlavourError, TransactionAborted, UsageError, VoteMissing
 from coordlib.machine.commands import Part
-from coordlib.ops.request import OpGen, Pause, RequestDriver, run
-from coordlib.ops.tasks import arun
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import OpGen, Pause, RequestDriver, run
+from coordlib.operations.tasks import arun
 from coordlib.txn.transaction import State
 
 __all__ = ["Transactional"]
@@ -106,7 +106,7 @@ class _Call:
     The state of one call of a `@transactional` function, across all its retries.
 
     Conflicting calls queue up and retry one at a time. The thing that they conflict over, such as a map key, is called
-    a subject, and the right to run next is called a turn. See `coordlib.api.core.turns`.
+    a subject, and the right to run next is called a turn. See `coordlib.api.context.turns`.
 
     Args:
         subject: The subject to queue on when the cause of a conflict is unknown, as with a conflict in a database.

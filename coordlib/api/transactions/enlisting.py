@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.scope import Hook, Scope, ScopeRole, current_scope, innermost_scope
+from coordlib.api.base import Node
+from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_scope, innermost_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
-from coordlib.ops.aio import asyncio
-from coordlib.ops.pool import start_thread
-from coordlib.ops.request import Do, OpGen, Together
+from coordlib.operations.aio import asyncio
+from coordlib.operations.pool import start_thread
+from coordlib.operations.request import Do, OpGen, Together
 from coordlib.txn.advisory import RELEASED_EARLY, LockStatement
 from coordlib.txn.branches import Branch
 from coordlib.txn.frameworks import OrmSessions
@@ -76,7 +76,7 @@ async def _aensure_branch(scope: Scope, resource: Any, using: Any) -> Branch:
 
 @dataclass(frozen=True)
 class AutoEnlisterFinder:
-    """An implementation of `txn.resources.orm.TransactionFinder` for the cluster object of `node`."""
+    """An implementation of `databases.orm.TransactionFinder` for the cluster object of `node`."""
 
     node: Node
 
@@ -96,7 +96,7 @@ class AutoEnlister:
     """
     An adapter through which an ORM automatically enlists in the current transaction.
 
-    It implements `txn.resources.orm.CurrentTransaction`.
+    It implements `databases.orm.CurrentTransaction`.
     """
 
     _scope: Scope
@@ -167,7 +167,7 @@ def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Branch | None:
     if using is None:
         raise UsageError(
             "`using` is None: give an open connection, or leave it out. For Django's ORM, register "
-            "coordlib.txn.resources.Django instead"
+            "coordlib.databases.Django instead"
         )
     is_branch = not hasattr(resource, "begin")
     if is_branch and not hasattr(resource, "commit_one_phase"):

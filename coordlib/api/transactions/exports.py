@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeVar
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.scope import Scope
+from coordlib.api.base import Node
+from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.callee import HttpCallee
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.hosting import Host
@@ -33,8 +33,8 @@ from coordlib.errors import (
     UsageError,
     VoteMissing,
 )
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import OpGen
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import OpGen
 from coordlib.txn.calls import REMEDIES
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.exports import Callee, CalleeVote, CallName, Header, seal, unseal

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-from coordlib.api.core.base import Node
+from coordlib.api.base import Node
 from coordlib.errors import NoQuorum
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.txn.gtid import GtidMinter
 from coordlib.txn.recovery import Recovery, time_gen
 

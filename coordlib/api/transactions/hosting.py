@@ -16,7 +16,7 @@ Each call occupies one of coordlib's threads until it is answered. For an `async
 loop. A service runs at most `THREADS` new calls at a time and queues the rest. Messages of a transaction that has already
 done work somewhere bypass the queue, because that transaction may hold a row for which all of those threads are waiting.
 
-The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and `node.common.calls` transports the calls.
+The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and `node.network.calls` transports the calls.
 """
 
 from __future__ import annotations
@@ -31,8 +31,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial, partialmethod, singledispatchmethod
 from typing import Any, Final, cast
 
-from coordlib import ownership
-from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.base import Node, ask_gen
 from coordlib.api.transactions.callee import ServiceCallee
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import Lifecycle
@@ -50,11 +49,12 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.services import Services
-from coordlib.node.common.calls import WAIT_PERCENT
-from coordlib.node.common.effects import InboundCall
-from coordlib.ops.pool import WorkerPool
-from coordlib.ops.request import Do, OpGen, Pause, SessionState, SessionView
-from coordlib.ops.tasks import wait_in_loop
+from coordlib.node.effects import InboundCall
+from coordlib.node.network.calls import WAIT_PERCENT
+from coordlib.operations.pool import WorkerPool
+from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView
+from coordlib.operations.tasks import wait_in_loop
+from coordlib.system import ownership
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.frameworks import like_a_request
 from coordlib.txn.gtid import node_tag

@@ -5,17 +5,17 @@ from __future__ import annotations
 import logging
 from typing import Final, NamedTuple, TypedDict
 
-from coordlib.api.core.base import Node, ask_gen, ensure_running
-from coordlib.api.core.routing import count_gen, once_routable
-from coordlib.api.core.scope import Scope, ScopeRole, current_scope, innermost_scope
-from coordlib.api.core.turns import Turn
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.base import Node, ask_gen, ensure_running
+from coordlib.api.context.scope import Scope, ScopeRole, current_scope, innermost_scope
+from coordlib.api.context.turns import Turn
+from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.lock import enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.routing import count_gen, once_routable
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
-from coordlib.config import milliseconds
+from coordlib.config.model import milliseconds
 from coordlib.errors import (
     CommitTimeout,
     ConditionFailed,
@@ -25,7 +25,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.frameworks import frameworks

@@ -16,13 +16,13 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol
 
-from coordlib.api.core.routing import sender
-from coordlib.api.core.scope import Scope, TransactionBlock
-from coordlib.api.core.views import watch_views
+from coordlib.api.context.scope import Scope, TransactionBlock
+from coordlib.api.context.views import watch_views
+from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
-from coordlib.ops.aio import asyncio, running_loop
-from coordlib.ops.request import OpGen, RequestDriver
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.request import OpGen, RequestDriver
 from coordlib.txn.participants import abandon_branches
 
 __all__ = ["Finisher", "Lifecycle", "NestedBlock"]

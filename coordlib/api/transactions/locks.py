@@ -15,14 +15,14 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.routing import index_of, root_of
-from coordlib.api.core.scope import current_scope, live_scope
+from coordlib.api.base import Node
+from coordlib.api.context.scope import current_scope, live_scope
 from coordlib.api.locks.lock import Acquisition, Hold, context_holds
 from coordlib.api.locks.spec import LockSpec
+from coordlib.api.routing import index_of, root_of
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
-from coordlib.ops.request import OpGen, Pause, SessionState, Success, Together
+from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant

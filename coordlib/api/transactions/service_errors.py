@@ -14,7 +14,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
-from coordlib.api.core.codec import decode_value, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.errors import (
     CoordError,
     ServiceErrorInTransaction,

@@ -7,7 +7,7 @@ The calling side of services, inside or outside a transaction.
     with cluster.transaction():
         inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
-`signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.common.calls` transports
+`signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.network.calls` transports
 the calls.
 """
 
@@ -21,13 +21,12 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import lru_cache, partial
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
-from coordlib.api.core.base import Node, ask_gen
-from coordlib.api.core.scope import Scope, current_scope
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.context.scope import Scope, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
-from coordlib.backoff import backoff
-from coordlib.config import plain_name
+from coordlib.config.model import plain_name
 from coordlib.errors import (
     CallLost,
     CallTimeout,
@@ -38,7 +37,8 @@ from coordlib.errors import (
     VoteMissing,
 )
 from coordlib.machine.services import Services
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.backoff import backoff
+from coordlib.operations.request import OpGen, Pause
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,

@@ -13,8 +13,8 @@ from functools import cached_property, partial
 from inspect import Parameter
 from typing import Any, get_type_hints
 
-from coordlib.api.core.codec import Unfit, decode_value, encode_value
-from coordlib.api.core.value_types import codec_for
+from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.value_types import codec_for
 from coordlib.api.transactions.service_errors import declared_by
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
 

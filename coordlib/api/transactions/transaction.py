@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Self, TypeVar, overload
 
-from coordlib.api.core.base import AsyncBlock, Node, Revision
-from coordlib.api.core.codec import Codec
-from coordlib.api.core.guards import Guard, fence_of
-from coordlib.api.core.scope import Hook, Scope, ScopeRole, current_scope
-from coordlib.api.core.values import K, V
+from coordlib.api.base import AsyncBlock, Node, Revision
+from coordlib.api.context.guards import Guard, fence_of
+from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_scope
+from coordlib.api.encoding.codec import Codec
+from coordlib.api.encoding.values import K, V
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.map import AsyncMap, Map
 from coordlib.api.streams.stream import AsyncStream, Stream
@@ -20,9 +20,9 @@ from coordlib.api.transactions.initiator import Options, join_or_begin
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.services import AsyncService, Service, service_for
 from coordlib.errors import UsageError
-from coordlib.ops.aio import asyncio
-from coordlib.ops.request import run
-from coordlib.ops.tasks import arun
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import run
+from coordlib.operations.tasks import arun
 from coordlib.txn.branches import Enlistable
 
 __all__ = ["AsyncTransaction", "Transaction", "current_transaction", "new_transaction"]

@@ -30,9 +30,9 @@ from coordlib.machine.maps import NAME_SEPARATOR, Maps
 from coordlib.machine.table import BytesTable
 from coordlib.machine.transactions import Transactions
 from coordlib.node.client.local_queries import POLL_MS_MIN, LocalClient
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.timers import NEVER, Timer
-from coordlib.ops.request import Interruption, OpGen, Request, start
+from coordlib.node.effects import Effects
+from coordlib.node.timers import NEVER, Timer
+from coordlib.operations.request import Interruption, OpGen, Request, start
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["CopiedMaps", "Copies"]

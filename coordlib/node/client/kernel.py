@@ -15,18 +15,18 @@ from contextlib import suppress
 from typing import Any, Final
 
 from coordlib import cbor
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import ClusterClosed, CoordError, FatalError
 from coordlib.eventual.replica import Replica
 from coordlib.node.client.copies import CopiedMaps, Copies
 from coordlib.node.client.local_queries import LocalClient
 from coordlib.node.client.session import RESEND_MS, SessionClient
-from coordlib.node.common.calls import Calls
-from coordlib.node.common.effects import Effects, Source
-from coordlib.node.common.lineage import replaces
-from coordlib.node.common.timers import NEVER, Timer, TimerScheduler
+from coordlib.node.effects import Effects, Source
 from coordlib.node.gossip.client import ClientGossip
-from coordlib.ops.request import Request, SessionState
+from coordlib.node.lineage import replaces
+from coordlib.node.network.calls import Calls
+from coordlib.node.timers import NEVER, Timer, TimerScheduler
+from coordlib.operations.request import Request, SessionState
 from coordlib.sharding import mismatch, place_of
 from coordlib.wire.messages import (
     ClientInfo,

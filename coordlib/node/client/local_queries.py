@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.timers import NEVER, Timer
-from coordlib.ops.request import Interruption, Request
+from coordlib.node.effects import Effects
+from coordlib.node.timers import NEVER, Timer
+from coordlib.operations.request import Interruption, Request
 from coordlib.quotas import too_large
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 import threading
 from typing import Final, Protocol
 
-from coordlib.config import MemberSettings
+from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, InvariantViolation, StartError
-from coordlib.node.common.driver import Flag, log, monotonic_ms
-from coordlib.ops.request import SessionView
+from coordlib.node.loop import Flag, log, monotonic_ms
+from coordlib.operations.request import SessionView
 
 __all__ = ["Supervisor"]
 

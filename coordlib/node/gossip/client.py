@@ -5,16 +5,16 @@ from __future__ import annotations
 import heapq
 from typing import Final
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, CoordError
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica, Usage
-from coordlib.node.common.calls import CallNode
-from coordlib.node.common.effects import Effects, Source
-from coordlib.node.common.timers import NEVER
+from coordlib.node.effects import Effects, Source
 from coordlib.node.gossip.exchange import BEGINNING, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
-from coordlib.ops.request import Request
+from coordlib.node.network.calls import CallNode
+from coordlib.node.timers import NEVER
+from coordlib.operations.request import Request
 from coordlib.wire.messages import GossipQuery, GossipReply
 
 __all__ = ["ClientGossip"]

@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica, Usage
-from coordlib.node.common.calls import CallNode
-from coordlib.node.common.effects import Effects, Source
-from coordlib.node.common.timers import NEVER, Timer
+from coordlib.node.effects import Effects, Source
 from coordlib.node.gossip.horizon import Horizon
+from coordlib.node.network.calls import CallNode
+from coordlib.node.timers import NEVER, Timer
 from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import GossipQuery, GossipReply
 

@@ -11,16 +11,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica
-from coordlib.node.common.calls import CallNode
-from coordlib.node.common.effects import Effects, SaveStates, Source
-from coordlib.node.common.scheduler import WorkKind, WorkScheduler
+from coordlib.node.effects import Effects, SaveStates, Source
 from coordlib.node.gossip.exchange import BEGINNING, ROUND_MS, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.gossip.saving import SavedMaps, SaveProgress
+from coordlib.node.network.calls import CallNode
+from coordlib.node.network.scheduler import WorkKind, WorkScheduler
 from coordlib.wire.messages import GossipQuery, GossipReply
 
 __all__ = ["MemberGossip"]

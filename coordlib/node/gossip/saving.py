@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 from coordlib import cbor
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica
-from coordlib.node.common.effects import SaveStates
-from coordlib.node.common.timers import NEVER
+from coordlib.node.effects import SaveStates
 from coordlib.node.gossip.horizon import Horizon
+from coordlib.node.timers import NEVER
 
 __all__ = ["SAVE_MS", "SaveProgress", "SavedMaps"]
 

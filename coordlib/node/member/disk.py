@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from coordlib.errors import StorageCorrupt
-from coordlib.node.common.effects import (
+from coordlib.node.effects import (
     AbortSnapshot,
     BeginSnapshot,
     CompactLog,
@@ -17,8 +17,8 @@ from coordlib.node.common.effects import (
     SendEvents,
     WriteSnapshot,
 )
-from coordlib.node.common.links import Links
-from coordlib.node.log.replicated_log import ReplicatedLog
+from coordlib.node.network.links import Links
+from coordlib.node.raft_log.replicated_log import ReplicatedLog
 from coordlib.storage.base import LogStorage, SnapshotReader, SnapshotWriter
 from coordlib.wire.messages import EventsChunk, SnapshotChunk
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from coordlib.errors import QuotaExceeded
 from coordlib.machine.streams import Streams
-from coordlib.node.common.effects import Effects
+from coordlib.node.effects import Effects
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.quotas import DISK_REMEDY
 from coordlib.sharding import place_of

@@ -16,12 +16,12 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from coordlib.config import Timing
+from coordlib.config.model import Timing
 from coordlib.errors import ConditionFailed
 from coordlib.machine.commands import Reply
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.ordered_log import Consensus
+from coordlib.node.effects import Effects
 from coordlib.node.member.profiles import Profiles, rank
+from coordlib.node.ordered_log import Consensus
 from coordlib.sharding import place_of
 
 __all__ = ["Leadership", "succession"]

@@ -18,14 +18,14 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
 from coordlib.machine import Machine, commands
 from coordlib.machine.commands import Keys, Topics
 from coordlib.machine.kind import BEGINNING, MachineProgress
-from coordlib.node.common.ordered_log import OrderedLog
-from coordlib.node.common.scheduler import SMALL_BYTES, WorkKind, WorkScheduler
-from coordlib.node.common.timers import NEVER, Timer
+from coordlib.node.network.scheduler import SMALL_BYTES, WorkKind, WorkScheduler
+from coordlib.node.ordered_log import OrderedLog
+from coordlib.node.timers import NEVER, Timer
 from coordlib.wire.messages import WAIT_MS, LocalQuery, LocalReply
 
 __all__ = ["LocalService"]

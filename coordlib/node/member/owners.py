@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from coordlib.machine import Machine
-from coordlib.node.common.timers import NEVER, Timer
+from coordlib.node.timers import NEVER, Timer
 
 __all__ = ["SessionOwners"]
 

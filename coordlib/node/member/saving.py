@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from coordlib.errors import StorageFailed
-from coordlib.node.common.effects import SaveStates
-from coordlib.ops.pool import WorkerPool
+from coordlib.node.effects import SaveStates
+from coordlib.operations.pool import WorkerPool
 
 __all__ = ["MapsStore", "MemoryMaps", "SavingThread"]
 

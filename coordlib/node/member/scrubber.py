@@ -19,9 +19,9 @@ from typing import Any, Final
 from coordlib.errors import EventDamaged, StorageCorrupt
 from coordlib.machine.kind import EventUnavailable
 from coordlib.machine.streams import Streams
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.timers import Timer
+from coordlib.node.effects import Effects
 from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.timers import Timer
 from coordlib.storage.base import EventStorage
 from coordlib.wire.messages import EventsQuery, EventsReply
 

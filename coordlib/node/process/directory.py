@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
 
-from coordlib import fork, ownership, system
-from coordlib.config import MemberSettings, host_of
+from coordlib import system
+from coordlib.config.model import MemberSettings, host_of
 from coordlib.errors import StartError
 from coordlib.sharding import directory_of, place_of
 from coordlib.storage.base import check_identity
@@ -37,6 +37,7 @@ from coordlib.storage.files import PosixFileSystem, PosixLock, describe_holder
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
 from coordlib.storage.segments import LOCK_NAME
 from coordlib.storage.shards import check_shards
+from coordlib.system import fork, ownership
 from coordlib.wire.keys import ClusterKeys
 
 __all__ = ["MemberDirectory", "MemberVersion", "Run", "owner_problem", "wanted"]

@@ -28,16 +28,16 @@ from collections.abc import Callable
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Final
 
-from coordlib import fork
-from coordlib.backoff import backoff
-from coordlib.config import MemberSettings
+from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, StartError, StorageFailed
 from coordlib.machine import commands
 from coordlib.node.client.supervisor import END_SECONDS, Supervisor
-from coordlib.node.common.driver import log
+from coordlib.node.loop import log
 from coordlib.node.process.directory import MemberDirectory, MemberVersion, Run, wanted
+from coordlib.operations.backoff import backoff
 from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
+from coordlib.system import fork
 
 if TYPE_CHECKING:
     from coordlib.node.process.server import Server

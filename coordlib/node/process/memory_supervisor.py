@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from coordlib.config import MemberSettings
+from coordlib.config.model import MemberSettings
 from coordlib.node.client.supervisor import Supervisor
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver
 from coordlib.node.member.saving import MemoryMaps

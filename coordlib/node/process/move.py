@@ -22,19 +22,18 @@ from itertools import chain
 from typing import Any, Final
 
 from coordlib import cbor
-from coordlib.config import EtcdAddress, check_secrets
+from coordlib.config.model import EtcdAddress, check_secrets
 from coordlib.errors import UsageError
 from coordlib.machine import Machine
 from coordlib.machine.effects import EventsAppended
 from coordlib.machine.kind import EventSource
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
-from coordlib.node.common.lineage import successor_of
-from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.events import SnapshotLoader, snapshot_blocks
-from coordlib.node.etcd.eventual import rows_of
-from coordlib.node.etcd.keyring import Keyring, damaged
-from coordlib.node.etcd.layout import (
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.events import SnapshotLoader, snapshot_blocks
+from coordlib.node.etcd_log.eventual import rows_of
+from coordlib.node.etcd_log.keyring import Keyring, damaged
+from coordlib.node.etcd_log.layout import (
     CLOSED,
     CLUSTER,
     HEAD,
@@ -50,8 +49,9 @@ from coordlib.node.etcd.layout import (
     members_in,
     record_key,
 )
-from coordlib.node.etcd.records import Records
-from coordlib.node.etcd.requests import Compare, DeleteOp, GetOp, PutOp, Txn
+from coordlib.node.etcd_log.records import Records
+from coordlib.node.etcd_log.requests import Compare, DeleteOp, GetOp, PutOp, Txn
+from coordlib.node.lineage import successor_of
 from coordlib.node.member.backup import EVENTS_MAX, event_pieces
 from coordlib.node.process.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
 from coordlib.storage.base import RecoveredDisk

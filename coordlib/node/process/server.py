@@ -18,15 +18,16 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from coordlib import cbor, fork
-from coordlib.config import MemberSettings, Timing, Tuning
+from coordlib import cbor
+from coordlib.config.model import MemberSettings, Timing, Tuning
 from coordlib.errors import ConfigError, CoordError, FatalError, StartError, StorageFailed
-from coordlib.node.common.driver import log, monotonic_ms
+from coordlib.node.loop import log, monotonic_ms
 from coordlib.node.member.driver import STOP_SECONDS, MemberDriver, ServerDriver
 from coordlib.node.process.directory import MemberDirectory, MemberVersion, wanted
 from coordlib.storage.eventual import EventualFile
 from coordlib.storage.files import PosixFileSystem, PosixLock
 from coordlib.storage.segments import SegmentStorage
+from coordlib.system import fork
 from coordlib.wire.messages import LogLine
 
 __all__ = ["Server", "driver_maker", "main"]
@@ -54,7 +55,7 @@ def driver_maker(settings: MemberSettings) -> DriverMaker:
     if not settings.log:
         return _driver_with_disk
     with fork.importing_extra("etcd"):
-        from coordlib.node.etcd.driver import EtcdDriver
+        from coordlib.node.etcd_log.driver import EtcdDriver
 
     def make(settings: MemberSettings, lock: PosixLock) -> ServerDriver:
         with contextlib.suppress(OSError):  # only informational, and this member needs no disk

@@ -21,12 +21,12 @@ from typing import Any, Final, Self
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.cluster.node import ClusterNode
-from coordlib.config import ClientSettings, Timing
+from coordlib.config.model import ClientSettings, Timing
 from coordlib.errors import ClusterClosed, ConfigError, CoordError, UsageError
 from coordlib.node.client.copies import CopiedMaps
-from coordlib.node.common.calls import CallHandler
-from coordlib.node.common.effects import InboundCall
-from coordlib.ops.request import Request, SessionListener, SessionView, wake_all
+from coordlib.node.effects import InboundCall
+from coordlib.node.network.calls import CallHandler
+from coordlib.operations.request import Request, SessionListener, SessionView, wake_all
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.fault_kinds import FAULT_KINDS, draw_faults
 from coordlib.testing.simulation.faults import FaultInjector
@@ -151,7 +151,7 @@ class SimulatedDriver:
     def resumed(self) -> None:
         self._scheduler.unpark(self)
 
-    # -- used by the cluster object; see `coordlib.api.core.base.NodeDriver`
+    # -- used by the cluster object; see `coordlib.api.base.NodeDriver`
 
     def begin(self) -> None:
         pass  # the process is already running

@@ -21,7 +21,7 @@ from itertools import product
 from typing import Any, Final, Protocol
 from zlib import crc32
 
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
 from coordlib.machine.effects import Applied
 from coordlib.machine.limits import Limits
@@ -36,9 +36,9 @@ from coordlib.testing.simulation.surroundings import (
     quantiles,
 )
 from coordlib.testing.simulation.violation import Violation
-from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane, TransportEvent
 from coordlib.wire.channel import ChannelIdentity, Initiator
 from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.transport import ConnectionDown, ConnectionUp, FrameReceived, Lane, TransportEvent
 
 __all__ = ["Link", "Network", "NetworkHost", "SimulatedTransport", "Wire", "application_name"]
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 from cryptography.exceptions import InvalidTag
 
-from coordlib.node.common.links import Links
+from coordlib.node.network.links import Links
 from coordlib.wire.channel import Channel, HelloAccepted, Initiator, Opened, RejectFrame, Responder
 from coordlib.wire.cose import TAG_SIZE
 

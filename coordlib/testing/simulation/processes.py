@@ -27,15 +27,15 @@ from coordlib.machine.effects import Applied
 from coordlib.node.client.copies import CopiedMaps
 from coordlib.node.client.driver import ClientDriver, KnownCluster
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.common.driver import BaseDriver
-from coordlib.node.common.effects import Effects, LogEvent, SaveStates
-from coordlib.node.common.links import Links
-from coordlib.node.common.timers import Timer
+from coordlib.node.effects import Effects, LogEvent, SaveStates
 from coordlib.node.gossip.saving import SavedMaps
+from coordlib.node.loop import BaseDriver
 from coordlib.node.member.disk import DiskAgent
 from coordlib.node.member.driver import MemberDriver
 from coordlib.node.member.kernel import MemberKernel
-from coordlib.ops.request import (
+from coordlib.node.network.links import Links
+from coordlib.node.timers import Timer
+from coordlib.operations.request import (
     FOREVER_MS,
     Do,
     Failure,
@@ -86,7 +86,7 @@ class RunningOperation:
     """
     An API operation that is running in a simulated process. Either `result` or `error` is set when it finishes.
 
-    This replaces `coordlib.ops.request.run`. Instead of blocking a thread, the operation is resumed whenever one of its
+    This replaces `coordlib.operations.request.run`. Instead of blocking a thread, the operation is resumed whenever one of its
     requests completes.
     """
 
@@ -736,7 +736,7 @@ class ClientProcess(SimulatedProcess, ClientDriver, _OperationsOnly):
     """
     A simulated client process that connects to the given member endpoints.
 
-    It implements `coordlib.api.core.base.Node`, so operations on locks, maps, ids and so on can run on it.
+    It implements `coordlib.api.base.Node`, so operations on locks, maps, ids and so on can run on it.
 
     Args:
         host: The member whose host the client shares, or "" to give it a host of its own. The cluster identifies the

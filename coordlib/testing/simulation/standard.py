@@ -22,9 +22,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, cast
 
-from coordlib import fork
 from coordlib.errors import UsageError
-from coordlib.node.common.driver import BaseDriver
+from coordlib.node.loop import BaseDriver
+from coordlib.system import fork
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.threads import (
     NotSimulated,

@@ -30,7 +30,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from coordlib.errors import ClusterClosed, LocalProtocolError, StartError, UsageError
-from coordlib.transport.base import (
+from coordlib.wire.transport import (
     ConnectionDown,
     ConnectionUp,
     FrameReceived,

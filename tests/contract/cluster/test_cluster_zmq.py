@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.core.base import ask_gen
-from coordlib.config import Tuning
+from coordlib.api.base import ask_gen
+from coordlib.config.model import Tuning
 from coordlib.machine.members import MemberRegistry
 from coordlib.wire.messages import RequestKind
 from tests.clusters import OTHER_SECRET, SECRET, Trio, assert_start_fails
@@ -156,7 +156,7 @@ def test_everybody_says_why_there_is_no_leader(
     trio: Trio, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In the log, once, and in `stats()["problems"]`. A member names those that are missing, a client those it reaches."""
-    monkeypatch.setattr("coordlib.node.common.driver.NO_QUORUM_MS", 1000)
+    monkeypatch.setattr("coordlib.node.loop.NO_QUORUM_MS", 1000)
     last, *others = trio.nodes
     with trio.connect(name="visitor") as client, caplog.at_level(logging.WARNING, "coordlib"):
         handles = {last: trio.nodes[last], "visitor": client}

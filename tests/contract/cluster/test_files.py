@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 
 import coordlib
-from coordlib.config import MemberSettings, Tuning
+from coordlib.config.model import MemberSettings, Tuning
 from coordlib.errors import StorageCorrupt
 from coordlib.testing.ports import free_port
 from tests.clusters import SECRET, entries, member_of

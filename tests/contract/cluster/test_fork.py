@@ -13,7 +13,7 @@ import pytest
 
 import coordlib
 from coordlib import system
-from coordlib.txn.resources.sqlite import SQLite
+from coordlib.databases.sqlite import SQLite
 from tests.clusters import SECRET, environment_of, single_member
 from tests.forking import in_child
 from tests.programs import Program
@@ -35,7 +35,7 @@ def test_a_fork_while_a_thread_raises_the_limit_of_files_does_no_harm() -> None:
     is_held, ends = threading.Event(), threading.Event()
 
     def hold() -> None:
-        with system._limit_lock.get():
+        with system.descriptors._limit_lock.get():
             is_held.set()
             ends.wait()
 

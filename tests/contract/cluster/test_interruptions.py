@@ -25,12 +25,12 @@ import pytest
 
 import coordlib
 import coordlib.types
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.databases.sqlite import SQLite
 from coordlib.errors import ClusterClosed, LockLost, SessionExpired, StaleGrant
-from coordlib.ops.parallel import Stages, do_all
-from coordlib.ops.pool import WorkerPool
+from coordlib.operations.parallel import Stages, do_all
+from coordlib.operations.pool import WorkerPool
 from coordlib.testing.ports import free_endpoints
-from coordlib.txn.resources.sqlite import SQLite
 from tests.clusters import SECRET, client_of
 from tests.contract.locks.test_lock_kinds import KINDS, Make
 from tests.contract.locks.test_locks import lose_session
@@ -280,7 +280,7 @@ def _is_launching(frame: FrameType) -> bool:
         "coordlib.api.cluster.shards",
         "coordlib.api.cluster.background",
         "coordlib.api.cluster.registrations",
-        "coordlib.node.common.driver",
+        "coordlib.node.loop",
         "coordlib.node.client.driver",
     )
 
@@ -378,7 +378,7 @@ def test_an_interrupted_wait_for_parallel_steps_ends(staged_count: int) -> None:
 
     for nth in count(1):
         steps: list[Any] = [step, step, step, *(in_stages() for _ in range(staged_count))]
-        trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"] == "coordlib.ops.parallel")
+        trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"] == "coordlib.operations.parallel")
         sys.settrace(trace)
         try:
             with suppress(KeyboardInterrupt):

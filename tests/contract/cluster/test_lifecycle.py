@@ -21,8 +21,8 @@ import pytest
 
 import coordlib
 from coordlib.api.cluster.registrations import Registration
+from coordlib.databases import SQLite
 from coordlib.testing.ports import free_endpoints, free_port
-from coordlib.txn.resources import SQLite
 from tests.clusters import OTHER_SECRET, SECRET, single_member
 from tests.contract.locks.test_locks import wait_for_waiters
 from tests.programs import Background, in_threads, service_of, until
@@ -266,7 +266,7 @@ def test_a_member_that_waits_for_others_says_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In the log, long before its start fails."""
-    monkeypatch.setattr("coordlib.node.common.driver.NO_QUORUM_MS", 100)
+    monkeypatch.setattr("coordlib.node.loop.NO_QUORUM_MS", 100)
     cluster = coordlib.Cluster(**lonely(tmp_path / "d"), isolation="thread")
     cluster.start(wait=False)
     until(lambda: "a new one forms" in caplog.text)

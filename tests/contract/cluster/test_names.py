@@ -6,8 +6,8 @@ import enum
 from pathlib import Path
 
 import coordlib
+from coordlib.databases.sqlite import SQLite
 from coordlib.testing.ports import free_port
-from coordlib.txn.resources.sqlite import SQLite
 from tests.clusters import SECRET
 
 

@@ -23,8 +23,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         return Replica(*arguments, size_bytes_max=20_000)
 
     monkeypatch.setattr("coordlib.node.member.driver.Limits", lambda: SMALL)
-    monkeypatch.setattr("coordlib.node.etcd.kernel.Limits", lambda: SMALL)
-    monkeypatch.setattr("coordlib.node.common.driver.Replica", replica)
+    monkeypatch.setattr("coordlib.node.etcd_log.kernel.Limits", lambda: SMALL)
+    monkeypatch.setattr("coordlib.node.loop.Replica", replica)
 
 
 def fill(limit: str, write: Callable[[str], object]) -> None:

@@ -607,7 +607,7 @@ def test_locks_are_given_back_when_a_process_ends(environment: dict[str, str], c
 
 IMPORTS = """
 import threading
-from coordlib.txn.resources import SQLite
+from coordlib.databases import SQLite
 imported = []
 def audit(event, arguments):
     if event == "import" and threading.current_thread().name.startswith("coordlib-"):

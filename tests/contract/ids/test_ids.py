@@ -15,8 +15,8 @@ from coordlib.ids.layout import COORDLIB_EPOCH_MS, DEFAULT, DISCORD, JS53, SONYF
 from coordlib.machine import commands
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, IdWindows
 from coordlib.machine.limits import Limits
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import OpGen, Request
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 from tests.clusters import LOCAL_OWNER, client_of
 from tests.programs import Background, in_threads

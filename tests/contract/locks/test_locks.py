@@ -16,8 +16,8 @@ import pytest
 import coordlib
 from coordlib import GrantState
 from coordlib.machine.sessions import Sessions
-from coordlib.node.common.driver import BaseDriver, monotonic_ms
-from coordlib.ops.request import Request
+from coordlib.node.loop import BaseDriver, monotonic_ms
+from coordlib.operations.request import Request
 from coordlib.testing import Simulation
 from tests.clusters import LOCAL_OWNER, client_of, member_of, node_of
 from tests.programs import Background, until

@@ -19,8 +19,8 @@ import pytest
 
 import coordlib
 from coordlib import ABSENT, AsyncMap, Equals, Map, Put
-from coordlib.api.core.codec import Unfit, encode_value
-from coordlib.api.core.value_types import codec_for
+from coordlib.api.encoding.codec import Unfit, encode_value
+from coordlib.api.encoding.value_types import codec_for
 from coordlib.types import EventualMap
 
 Sku = NewType("Sku", str)

@@ -11,7 +11,7 @@ import pytest
 
 import coordlib
 from coordlib import Aggregate
-from coordlib.api.core.value_types import describe
+from coordlib.api.encoding.value_types import describe
 from coordlib.api.streams import aggregates as module
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.errors import (

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.core import turns
-from coordlib.api.core.codec import encode_key
+from coordlib.api.context import turns
+from coordlib.api.encoding.codec import encode_key
 from coordlib.errors import TransactionConflict, VoteMissing
 from coordlib.machine.maps import Maps
 from tests.contract.locks.test_locks import wait_for_waiters

@@ -19,7 +19,7 @@ from coordlib.errors import (
     TransactionAborted,
     TransactionConflict,
 )
-from coordlib.node.common.effects import InboundCall
+from coordlib.node.effects import InboundCall
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service import Verb, decode_service_call
 from coordlib.wire.messages import CallStatus

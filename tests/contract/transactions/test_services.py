@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import (
     ConfigError,
@@ -26,7 +26,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.services import Services
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind

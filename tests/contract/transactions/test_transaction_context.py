@@ -28,7 +28,7 @@ def stored(cluster: coordlib.Cluster) -> dict[str, Any]:
 
 def _begins_or_ends(frame: FrameType) -> bool:
     return str(frame.f_globals["__name__"]).startswith(
-        ("coordlib.api.core.scope", "coordlib.api.transactions.")
+        ("coordlib.api.context.scope", "coordlib.api.transactions.")
     )
 
 
@@ -137,7 +137,7 @@ class InheritingThread(threading.Thread):
 def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordlib.api.core.scope.THREADS_INHERIT_CONTEXT", True)
+    monkeypatch.setattr("coordlib.api.context.scope.THREADS_INHERIT_CONTEXT", True)
     monkeypatch.setattr(threading, "Thread", InheritingThread)
     numbers = cluster.map("m")
     with ThreadPoolExecutor(1) as pool, cluster.transaction():

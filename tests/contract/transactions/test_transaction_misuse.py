@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 import pytest
 
 import coordlib
-from coordlib import fork
 from coordlib.api.transactions.initiator import TransactionInitiator
 from coordlib.errors import (
     ClusterClosed,
@@ -27,6 +26,7 @@ from coordlib.errors import (
     TransactionOutcomeUnknown,
     UsageError,
 )
+from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
 from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch, in_another_thread
 from tests.programs import until

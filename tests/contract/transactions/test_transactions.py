@@ -13,7 +13,7 @@ import pytest
 
 import coordlib
 from coordlib import Put
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.errors import (
     FlavourError,
     ForkedError,
@@ -26,8 +26,8 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.common.driver import Flag, monotonic_ms
-from coordlib.ops.request import Destination, OpGen, Request
+from coordlib.node.loop import Flag, monotonic_ms
+from coordlib.operations.request import Destination, OpGen, Request
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES

@@ -79,7 +79,7 @@ MUTANTS = (
         unit_test("node/test_etcd_log.py", "test_a_member_notices_a_restore_after_the_log_has_grown_again"),
         [
             Edit(
-                "coordlib.node.etcd.records:Records.take",
+                "coordlib.node.etcd_log.records:Records.take",
                 "if before != self.position.encode():",
                 "if before != self.position.encode() and not _mutant_hit():",
             )
@@ -91,12 +91,12 @@ MUTANTS = (
         scenario("formation-a-wiped-disk-is-refused"),
         [
             Edit(
-                "coordlib.node.log.peers:Peers.judge",
+                "coordlib.node.raft_log.peers:Peers.judge",
                 "        elif known != announce.disk_id:\n",
                 "        elif known != announce.disk_id and not _mutant_hit():\n",
             ),
             Edit(
-                "coordlib.node.log.peers:Peers.check_own_disk",
+                "coordlib.node.raft_log.peers:Peers.check_own_disk",
                 "        if known and known != disk_id:\n",
                 "        if known and known != disk_id and not _mutant_hit():\n",
             ),
@@ -108,7 +108,7 @@ MUTANTS = (
         scenario("formation-two-bootstraps-without-a-connection"),
         [
             Edit(
-                "coordlib.node.log.replicated_log:ReplicatedLog.receive",
+                "coordlib.node.raft_log.replicated_log:ReplicatedLog.receive",
                 "elif not peer.is_trusted:",
                 "elif not peer.is_trusted and not _mutant_hit():",
             )

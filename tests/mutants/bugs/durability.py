@@ -183,7 +183,7 @@ MUTANTS = (
         scenario("snapshots-an-old-one-is-ignored"),
         [
             Edit(
-                "coordlib.node.log.transfer:SnapshotReceiver.receive",
+                "coordlib.node.raft_log.transfer:SnapshotReceiver.receive",
                 "if chunk.meta.index <= self._raft.commit_index:",
                 "if chunk.meta.index <= self._raft.commit_index and not _mutant_hit():",
             ),
@@ -217,7 +217,7 @@ MUTANTS = (
         Seeds(77, step=20),
         [
             Edit(
-                "coordlib.node.etcd.log:EtcdLog._append_gen",
+                "coordlib.node.etcd_log.log:EtcdLog._append_gen",
                 "if not reply.is_done:",
                 "if not reply.is_done and not (self.is_leader and _mutant_hit()):",
             )
@@ -227,6 +227,6 @@ MUTANTS = (
         "etcd-records-after-the-snapshot-are-dropped",
         "new members cannot read the log",
         Seeds(17, step=20),
-        [Edit("coordlib.node.etcd.log:EtcdLog._save_gen", "before[2] + 1", "_mutant_hit(notes[2] + 2)")],
+        [Edit("coordlib.node.etcd_log.log:EtcdLog._save_gen", "before[2] + 1", "_mutant_hit(notes[2] + 2)")],
     ),
 )

@@ -107,7 +107,7 @@ MUTANTS = (
                 "or (self.is_barred and not _mutant_hit()) or",
             ),
             Edit(
-                "coordlib.node.log.replicated_log:ReplicatedLog.receive",
+                "coordlib.node.raft_log.replicated_log:ReplicatedLog.receive",
                 "message.is_granted and peer.is_behind",
                 "message.is_granted and peer.is_behind and not _mutant_hit()",
             ),
@@ -157,7 +157,7 @@ MUTANTS = (
         unit_test("node/test_members.py", "test_a_new_disk_does_not_vote_in_the_place_of_the_old_one"),
         [
             Edit(
-                "coordlib.node.log.replicated_log:ReplicatedLog._is_namesake",
+                "coordlib.node.raft_log.replicated_log:ReplicatedLog._is_namesake",
                 "return since >",
                 "return not _mutant_hit() and since >",
             )

@@ -141,7 +141,7 @@ MUTANTS = (
                 "            if now >= view.valid_until_ms and not _mutant_hit():\n",
             ),
             Edit(
-                "coordlib.ops.request:SessionView.is_valid",
+                "coordlib.operations.request:SessionView.is_valid",
                 "return self.state in _ALIVE and now_ms < self.valid_until_ms",
                 "return self.state in (SessionState.CONNECTED, SessionState.SUSPENDED)",
             ),

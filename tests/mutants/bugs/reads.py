@@ -129,7 +129,7 @@ MUTANTS = (
         Seeds(17, step=20),
         [
             Edit(
-                "coordlib.node.etcd.log:EtcdLog._confirm_gen",
+                "coordlib.node.etcd_log.log:EtcdLog._confirm_gen",
                 "self._backlog.sent_index",
                 "_mutant_hit(self._records.index)",
             )

@@ -205,6 +205,6 @@ MUTANTS = (
         "one-step-with-two-tags",
         "a transaction writes a map on the shard of another one",
         Seeds(10, step=20),
-        [Edit("coordlib.api.core.routing:together", "node.tag == other.tag", "_mutant_hit()")],
+        [Edit("coordlib.api.routing:together", "node.tag == other.tag", "_mutant_hit()")],
     ),
 )

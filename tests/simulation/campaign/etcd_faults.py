@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from coordlib.node.etcd.layout import LEADER
+from coordlib.node.etcd_log.layout import LEADER
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.fault_kinds import Fault
 from coordlib.testing.simulation.faults import FaultInjector

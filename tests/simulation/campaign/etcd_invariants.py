@@ -17,9 +17,9 @@ from __future__ import annotations
 from typing import Any
 
 from coordlib import cbor
-from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import CLUSTER, LEADER, RECORDS, LeaderEntry, record_key
-from coordlib.node.etcd.requests import Item
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.layout import CLUSTER, LEADER, RECORDS, LeaderEntry, record_key
+from coordlib.node.etcd_log.requests import Item
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import RecoveredGroup
 from coordlib.testing.simulation.violation import Violation

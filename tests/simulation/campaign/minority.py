@@ -18,7 +18,7 @@ from typing import Final
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import QuotaExceeded
 from coordlib.node.client.session import RESEND_MS
-from coordlib.ops.request import SessionState
+from coordlib.operations.request import SessionState
 from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector
 from coordlib.testing.simulation.processes import ClientProcess, RunningOperation

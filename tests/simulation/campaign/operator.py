@@ -11,8 +11,8 @@ from typing import Final
 from coordlib.api.admin.members import _MembersBase
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import VOTER
-from coordlib.node.common.membership import Membership
-from coordlib.ops.request import OpGen
+from coordlib.node.membership import Membership
+from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import MemberProcess, RunningOperation
 from coordlib.testing.simulation.violation import Violation

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.machine.limits import Limits
 from coordlib.testing.simulation.choices import Choices, RandomStream
 from coordlib.testing.simulation.fault_kinds import (

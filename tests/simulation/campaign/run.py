@@ -24,7 +24,7 @@ from uuid import UUID
 
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import CoordError, InvariantViolation, Overloaded, QuotaExceeded, StorageCorrupt
-from coordlib.ops.request import Pause, Request
+from coordlib.operations.request import Pause, Request
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.faults import FaultInjector

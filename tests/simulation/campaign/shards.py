@@ -18,9 +18,9 @@ from typing import Any, Final
 
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.cluster.node import ClusterNode
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.links import Links
+from coordlib.node.effects import Effects
 from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
+from coordlib.node.network.links import Links
 from coordlib.sharding import SHARDS_MAX, group_of
 from coordlib.testing.simulation.application import SimulatedDriver
 from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault

@@ -12,7 +12,7 @@ from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final
 
-from coordlib.api.core.codec import Span
+from coordlib.api.encoding.codec import Span
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import Streams

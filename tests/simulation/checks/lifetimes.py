@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coordlib.ops.request import SessionState, SessionView
+from coordlib.operations.request import SessionState, SessionView
 from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests
 from tests.simulation.checks.marks import Marks

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from coordlib.cbor import decode
-from coordlib.config import Timing
+from coordlib.config.model import Timing
 from coordlib.errors import CoordError, NotHolder, QuotaExceeded
 from coordlib.machine import Machine, commands
 from coordlib.machine.effects import Applied, LockGranted, SessionEnded, SessionOpened
@@ -20,7 +20,7 @@ from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.common.effects import LogEvent
+from coordlib.node.effects import LogEvent
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.violation import Violation

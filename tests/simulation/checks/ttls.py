@@ -15,8 +15,8 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from coordlib.api.core.codec import encode_key
-from coordlib.config import Tuning
+from coordlib.api.encoding.codec import encode_key
+from coordlib.config.model import Tuning
 from coordlib.machine.maps import Maps
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World

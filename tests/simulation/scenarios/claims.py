@@ -6,13 +6,13 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from coordlib.api.core.codec import CANONICAL, encode_key, encode_name
+from coordlib.api.encoding.codec import CANONICAL, encode_key, encode_name
 from coordlib.api.locks.lock import Acquisition
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import SessionState
+from coordlib.operations.request import SessionState
 from coordlib.storage.base import RecoveredGroup
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.simulation.plain import CLUSTER

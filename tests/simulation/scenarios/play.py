@@ -13,7 +13,7 @@ from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Acquisition
 from coordlib.api.maps.map import ABSENT, _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
-from coordlib.config import Timing
+from coordlib.config.model import Timing
 from coordlib.errors import CoordError
 from coordlib.machine import commands
 from coordlib.machine.members import MemberRegistry

@@ -15,10 +15,10 @@ from functools import lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final
 
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.common.links import Links
+from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
 from coordlib.testing.simulation.network import Network

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coordlib.node.common.links import Links
+from coordlib.node.network.links import Links
 from coordlib.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -22,7 +22,6 @@ from coordlib.raft.messages import (
 )
 from coordlib.testing.simulation.network import NetworkHost, SimulatedTransport
 from coordlib.testing.simulation.world import World
-from coordlib.transport.base import ConnectionDown, ConnectionUp, FrameReceived, Lane
 from coordlib.wire.channel import (
     Channel,
     ChannelIdentity,
@@ -48,6 +47,7 @@ from coordlib.wire.messages import (
     SnapshotAck,
     SnapshotChunk,
 )
+from coordlib.wire.transport import ConnectionDown, ConnectionUp, FrameReceived, Lane
 
 __all__ = [
     "AUTOMATIC",

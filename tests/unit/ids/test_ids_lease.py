@@ -13,7 +13,7 @@ from coordlib.cbor import decode, encode
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import NeedsWait
 from coordlib.machine.ids import IdWindows
-from coordlib.ops.request import FOREVER_MS, OpGen, Pause, Request
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.wire.messages import RequestKind
 

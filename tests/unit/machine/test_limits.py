@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded, QuotaExceeded, SessionExpired, UsageError
 from coordlib.machine import Limits
 from coordlib.machine.counters import Counters

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.api.maps.map import _MapBase
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.machine.limits import Limits
 from coordlib.node.member.kernel import MemberKernel
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process

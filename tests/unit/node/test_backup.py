@@ -11,13 +11,13 @@ import pytest
 
 from coordlib import cbor
 from coordlib.api.admin.operating import backup_gen, transfer_gen
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import ConditionFailed, FatalError
 from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.lineage import replaces, successor_of
+from coordlib.node.lineage import replaces, successor_of
 from coordlib.node.member.backup import IDLE_MS_MAX, OPEN_MAX
 from coordlib.node.process.restore import load_backup, load_directory, needs_repair, repair, skip_ahead
 from coordlib.storage.backups import read_backup

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coordlib import cbor
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import (
     CallLost,
     CallTimeout,
@@ -20,11 +20,11 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.node.common import calls as module
-from coordlib.node.common.calls import CallRouter, Calls, check_answer
-from coordlib.node.common.effects import Effects, InboundCall
-from coordlib.node.common.scheduler import WorkScheduler
-from coordlib.ops.request import QueuedCall, Request
+from coordlib.node.effects import Effects, InboundCall
+from coordlib.node.network import calls as module
+from coordlib.node.network.calls import CallRouter, Calls, check_answer
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.operations.request import QueuedCall, Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World

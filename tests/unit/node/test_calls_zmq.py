@@ -20,9 +20,9 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.node.client.driver import ClientDriver
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.node.common.effects import InboundCall
-from coordlib.ops.request import Request, run
+from coordlib.node.effects import InboundCall
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations.request import Request, run
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RequestKind
 from tests.clusters import Trio
 

@@ -14,12 +14,12 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.errors import NoQuorum
 from coordlib.node.client.kernel import DETOUR_MS
 from coordlib.node.client.session import RESEND_MS
-from coordlib.ops.request import Request
+from coordlib.operations.request import Request
 from coordlib.testing import Simulation
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.testing.simulation.world import World
-from coordlib.transport.base import RouteEnded
 from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, RequestKind
+from coordlib.wire.transport import RouteEnded
 from tests.simulation.locks import acquire_gen
 from tests.unit.node.support import all_work, leader_of, make_kernel, run, running, separate
 

@@ -12,8 +12,8 @@ from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.table import BytesTable
 from coordlib.machine.transactions import Transactions
 from coordlib.node.client.copies import AGAIN_MS, Copies
-from coordlib.node.common.effects import Effects
-from coordlib.ops.request import Interruption, Request
+from coordlib.node.effects import Effects
+from coordlib.operations.request import Interruption, Request
 from coordlib.wire.messages import RequestKind
 from tests.unit.machine.driver import Driver
 

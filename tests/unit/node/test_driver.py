@@ -7,15 +7,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import ClusterClosed, FatalError, StorageFailed
 from coordlib.machine.maps import Maps
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.common.driver import Flag
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.timers import Timer
+from coordlib.node.effects import Effects
+from coordlib.node.loop import Flag
 from coordlib.node.member.driver import MemberDriver
-from coordlib.ops.request import Request
+from coordlib.node.timers import Timer
+from coordlib.operations.request import Request
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests, WireRequest

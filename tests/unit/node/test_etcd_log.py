@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from coordlib.api.admin.operating import transfer_gen
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.api.maps.map import _MapBase
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import (
     CommitTimeout,
     Overloaded,
@@ -25,12 +25,12 @@ from coordlib.machine.features import Feature
 from coordlib.machine.locks import Locks
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import ANY, Streams
-from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
-from coordlib.node.etcd.records import Backlog, Records
-from coordlib.node.etcd.releases import release_warning
-from coordlib.node.etcd.requests import DeleteOp, PutOp, Txn
-from coordlib.ops.request import Request
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
+from coordlib.node.etcd_log.records import Backlog, Records
+from coordlib.node.etcd_log.releases import release_warning
+from coordlib.node.etcd_log.requests import DeleteOp, PutOp, Txn
+from coordlib.operations.request import Request
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import plain
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from coordlib.cbor import encode
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import CoordError, EventDamaged, QuotaExceeded
 from coordlib.machine.counters import Counters
 from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.effects import SendEvents
+from coordlib.node.effects import SendEvents
 from coordlib.node.member.disk_space import RESERVE_BYTES
 from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess

@@ -10,17 +10,17 @@ from typing import Any
 import pytest
 
 from coordlib.api.maps.watches import MapFeed
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import RevisionCompacted
 from coordlib.machine import Limits
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.node.client.copies import Copies
 from coordlib.node.client.local_queries import LocalClient
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.scheduler import WorkScheduler
+from coordlib.node.effects import Effects
 from coordlib.node.member.local_queries import LocalService
-from coordlib.ops.request import OpGen, Request, start, wake_all
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.operations.request import OpGen, Request, start, wake_all
 from coordlib.wire.messages import RequestKind
 from tests.unit.machine.driver import Driver, restore, snapshot
 from tests.unit.node.scripted_log import Log

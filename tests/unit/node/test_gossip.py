@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CommitTimeout
 from coordlib.eventual.strategies import LastWriterWins
 from coordlib.node.gossip.client import AVOID_MS, CUT_OFF_MS, SILENT_MS
 from coordlib.node.gossip.exchange import ROUND_MS
 from coordlib.node.gossip.saving import SAVE_MS
-from coordlib.ops.request import Request
+from coordlib.operations.request import Request
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.surroundings import ClockProfile
 from coordlib.testing.simulation.world import World

@@ -7,19 +7,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import ClusterClosed
 from coordlib.eventual.clock import time_of
 from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.eventual.strategies import LastWriterWins, Stamp
-from coordlib.node.common.effects import SaveStates, Source
+from coordlib.node.effects import SaveStates, Source
 from coordlib.node.gossip.client import SILENT_MS, ClientGossip
 from coordlib.node.gossip.exchange import BATCH_MS, ROUND_MS
 from coordlib.node.gossip.horizon import CHECKPOINTS
 from coordlib.node.gossip.member import CLIENT_MS, MemberGossip
 from coordlib.node.gossip.saving import SAVE_AGAIN_MS, SAVE_MS, SavedMaps
-from coordlib.ops.request import Request
+from coordlib.operations.request import Request
 from coordlib.wire.messages import GossipQuery, GossipReply, RequestKind
 from tests.replicas import WALL_MS, new_replica
 

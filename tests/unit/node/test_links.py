@@ -8,12 +8,16 @@ from typing import Any, cast
 
 import pytest
 
-from coordlib.config import Tuning
-from coordlib.node.common import acceptor
-from coordlib.node.common.links import Links
-from coordlib.node.common.scheduler import WorkScheduler
-from coordlib.node.common.timers import TimerScheduler
-from coordlib.transport.base import (
+from coordlib.config.model import Tuning
+from coordlib.node.network import acceptor
+from coordlib.node.network.links import Links
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.node.timers import TimerScheduler
+from coordlib.wire.channel import REKEY_AGE_SECONDS, Channel, ChannelIdentity, HelloAccepted, RehelloWanted
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.messages import Requests, StatusQuery, StatusReply
+from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages
+from coordlib.wire.transport import (
     ConnectionDown,
     ConnectionUp,
     FrameReceived,
@@ -21,10 +25,6 @@ from coordlib.transport.base import (
     HandshakeFailed,
     Lane,
 )
-from coordlib.wire.channel import REKEY_AGE_SECONDS, Channel, ChannelIdentity, HelloAccepted, RehelloWanted
-from coordlib.wire.keys import ClusterKeys, generate_secret
-from coordlib.wire.messages import Requests, StatusQuery, StatusReply
-from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages
 from tests.unit.wire.ends import Accepting, Dialing, Received
 
 KEYS = ClusterKeys.from_secrets((generate_secret(bytes),), "shop")

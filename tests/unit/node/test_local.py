@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded, RevisionCompacted, UsageError
 from coordlib.machine import Limits, commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.node.client.local_queries import SILENCE_MS, LocalClient
-from coordlib.node.common.effects import Effects
-from coordlib.node.common.scheduler import WorkScheduler
+from coordlib.node.effects import Effects
 from coordlib.node.member.local_queries import LocalService
-from coordlib.ops.request import Interruption, Request
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.operations.request import Interruption, Request
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply, RequestKind
 from tests.unit.machine.test_streams import Shop
 from tests.unit.node.scripted_log import Log

@@ -10,11 +10,11 @@ import pytest
 
 from coordlib.api.admin.members import _MembersBase
 from coordlib.api.maps.map import _MapBase
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
 from coordlib.machine.members import MemberRegistry
-from coordlib.node.common.membership import Membership
-from coordlib.ops.request import OpGen
+from coordlib.node.membership import Membership
+from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import NetworkProfile, World

@@ -12,9 +12,9 @@ import pytest
 
 import coordlib
 from coordlib.errors import ClusterClosed, CommitTimeout, NoQuorum
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops import parallel
-from coordlib.ops.request import (
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations import parallel
+from coordlib.operations.request import (
     FOREVER_MS,
     Do,
     Failure,
@@ -28,7 +28,7 @@ from coordlib.ops.request import (
     start,
     wake_all,
 )
-from coordlib.ops.tasks import arun
+from coordlib.operations.tasks import arun
 from coordlib.wire.messages import RequestKind
 
 
@@ -171,7 +171,7 @@ def test_an_interrupted_pause_lets_the_operation_clean_up(
     def interrupted(seconds: float) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("coordlib.ops.request.time.sleep", interrupted)
+    monkeypatch.setattr("coordlib.operations.request.time.sleep", interrupted)
     with pytest.raises(KeyboardInterrupt):
         run(engine, pausing(seen))
 

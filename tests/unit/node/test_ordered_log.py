@@ -10,13 +10,12 @@ from typing import Any
 
 import pytest
 
-from coordlib.config import EtcdAddress, Tuning
+from coordlib.config.model import EtcdAddress, Tuning
 from coordlib.errors import NotLeader
 from coordlib.machine.commands import pack_entry
 from coordlib.machine.maps import Maps
-from coordlib.node.common.ordered_log import OrderedLog
-from coordlib.node.etcd.client import EtcdClient
-from coordlib.node.etcd.requests import (
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.requests import (
     EtcdReply,
     EtcdRequest,
     GrantLease,
@@ -24,6 +23,7 @@ from coordlib.node.etcd.requests import (
     RevokeLease,
     WatchRange,
 )
+from coordlib.node.ordered_log import OrderedLog
 from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.processes import WALL_MS
 from coordlib.testing.simulation.world import World

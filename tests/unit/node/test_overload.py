@@ -10,15 +10,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import NoQuorum, Overloaded
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.node.client.session import BACK_OFF_MS, WINDOW_SIZE_BYTES
-from coordlib.node.common.driver import POLLED_MAX, POSTPONED_MS_MAX
-from coordlib.node.common.scheduler import SLICE_MS, WAIT_MS_MAX, WorkKind, WorkScheduler
+from coordlib.node.loop import POLLED_MAX, POSTPONED_MS_MAX
 from coordlib.node.member.group import APPLY_MS_MAX
-from coordlib.ops.request import Request
+from coordlib.node.network.scheduler import SLICE_MS, WAIT_MS_MAX, WorkKind, WorkScheduler
+from coordlib.operations.request import Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind, StatusQuery

@@ -15,15 +15,15 @@ from coordlib.eventual.log import KeyChange
 from coordlib.machine.commands import COMMANDS, QUERIES, WRITES, KeyRole, error_reply
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.links import Links
-from coordlib.node.common.permissions import MESSAGE_ROLES, REQUEST_ROLES, screen
-from coordlib.transport.base import FrameReceived, FrameTransport
+from coordlib.node.network.links import Links
+from coordlib.node.network.permissions import MESSAGE_ROLES, REQUEST_ROLES, screen
 from coordlib.wire import messages as wire
 from coordlib.wire.channel import Channel, ChannelIdentity, Rejected
 from coordlib.wire.faults import SealBroken
 from coordlib.wire.keys import CLIENT_KEY_PREFIX, Claims, ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind, Requests, WireRequest
 from coordlib.wire.schema import KINDS, encode_messages
+from coordlib.wire.transport import FrameReceived, FrameTransport
 from tests.unit.node.test_links import KEYS, OTHER_KEYS, Ears, Wires, identity
 from tests.unit.wire.ends import Accepting, Dialing
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordlib.machine.members import LEARNER, LEAVING, REPLACED, MemberRecord, MemberRegistry
-from coordlib.node.common.effects import Effects
+from coordlib.node.effects import Effects
 from coordlib.node.member.reconfiguration import STEP_EVERY_MS, Reconfiguration, next_configuration
 from coordlib.raft.messages import Configuration
 from tests.unit.machine.driver import Driver

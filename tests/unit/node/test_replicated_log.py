@@ -6,7 +6,7 @@ import pytest
 
 from coordlib.errors import StorageCorrupt
 from coordlib.machine import Machine
-from coordlib.node.common.effects import RECEIVED
+from coordlib.node.effects import RECEIVED
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
 from coordlib.wire.messages import SnapshotChunk

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from coordlib.cbor import encode
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError, LockTimeout, Overloaded, SessionExpired, UsageError
 from coordlib.machine import Machine, commands
 from coordlib.machine.limits import Limits
@@ -16,11 +16,11 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.effects import Asker
-from coordlib.node.common.membership import Membership
-from coordlib.node.common.scheduler import WorkScheduler
-from coordlib.node.common.timers import TimerScheduler
+from coordlib.node.effects import Asker
 from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.membership import Membership
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.node.timers import TimerScheduler
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.simulation.locks import acquire_gen

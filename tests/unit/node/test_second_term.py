@@ -5,14 +5,14 @@ term.
 
 from __future__ import annotations
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.machine import commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from coordlib.node.common.membership import Membership
 from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.membership import Membership
 from coordlib.raft.messages import EntryKind
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from coordlib.cbor import encode
-from coordlib.config import Timing, Tuning
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import (
     ClusterClosed,
     ConditionFailed,
@@ -25,7 +25,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
 from coordlib.node.client.session import SessionClient
-from coordlib.ops.request import (
+from coordlib.operations.request import (
     FOREVER_MS,
     Expiry,
     OrderedQuery,

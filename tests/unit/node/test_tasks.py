@@ -10,10 +10,10 @@ from collections.abc import Callable
 import pytest
 
 from coordlib.errors import CommitTimeout, NoQuorum
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops import tasks
-from coordlib.ops.request import OpGen, Request, wake_all
-from coordlib.ops.tasks import arun
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations import tasks
+from coordlib.operations.request import OpGen, Request, wake_all
+from coordlib.operations.tasks import arun
 from coordlib.wire.messages import RequestKind
 
 

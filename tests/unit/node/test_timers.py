@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordlib.node.common.timers import NEVER, Timer, TimerScheduler
+from coordlib.node.timers import NEVER, Timer, TimerScheduler
 
 
 def test_due_timers_fire_once_in_the_order_in_which_they_were_added() -> None:

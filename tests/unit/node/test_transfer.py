@@ -8,12 +8,12 @@ from typing import Any, cast
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.machine import Limits, Machine
 from coordlib.machine.snapshots import SnapshotSource
-from coordlib.node.common.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
-from coordlib.node.log.replicated_log import ReplicatedLog
-from coordlib.node.log.transfer import SnapshotReceiver, SnapshotSenders
+from coordlib.node.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
+from coordlib.node.raft_log.replicated_log import ReplicatedLog
+from coordlib.node.raft_log.transfer import SnapshotReceiver, SnapshotSenders
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks

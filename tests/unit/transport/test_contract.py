@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordlib.testing.suites.transport import TransportSuite, pump
-from coordlib.transport.base import FrameTransport, RouteEnded, TransportSettings
+from coordlib.wire.transport import FrameTransport, RouteEnded, TransportSettings
 from coordlib_memory import MemoryTransport
 from coordlib_zmq import ZmqTransport
 

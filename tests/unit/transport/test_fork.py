@@ -13,8 +13,7 @@ import pytest
 
 from coordlib.errors import ForkedError
 from coordlib.testing.suites.transport import Station, cluster_keys, pump
-from coordlib.transport.base import ConnectionDown, ConnectionUp, TransportSettings
-from coordlib.transport.registry import TransportFactory
+from coordlib.wire.transport import ConnectionDown, ConnectionUp, TransportFactory, TransportSettings
 from coordlib_memory import MemoryTransport
 from coordlib_zmq import ZmqTransport
 from tests.forking import in_child
@@ -31,7 +30,7 @@ _PARENT = """
 import os, sys
 from coordlib.errors import ForkedError
 from coordlib.testing.suites.transport import cluster_keys
-from coordlib.transport.base import ConnectionUp, TransportSettings
+from coordlib.wire.transport import ConnectionUp, TransportSettings
 from coordlib_zmq import ZmqTransport
 
 listen_at, connect_to = sys.argv[1:]

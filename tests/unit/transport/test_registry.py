@@ -9,8 +9,8 @@ from importlib.metadata import EntryPoint
 import pytest
 
 from coordlib.errors import TransportNotFound
-from coordlib.transport import registry
-from coordlib.transport.base import TransportSettings
+from coordlib.wire import transport as registry
+from coordlib.wire.transport import TransportSettings
 from coordlib_memory import MemoryTransport
 from coordlib_zmq import ZmqTransport
 
@@ -49,7 +49,7 @@ def test_the_error_names_a_transport_that_cannot_be_imported(monkeypatch: pytest
 def test_the_memory_transport_is_found_without_reading_metadata() -> None:
     """`coordlib.local()` starts faster."""
     code = (
-        "import sys; from coordlib.transport.registry import find_transport; find_transport('memory'); "
+        "import sys; from coordlib.wire.transport import find_transport; find_transport('memory'); "
         "assert 'importlib.metadata' not in sys.modules and 'zmq' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True, env={"PYTHONPATH": ":".join(sys.path)})

@@ -19,7 +19,7 @@ import zmq
 from coordlib.errors import ConfigError, StartError
 from coordlib.system import Waker
 from coordlib.testing.suites.transport import Station, cluster_keys, pump
-from coordlib.transport.base import (
+from coordlib.wire.transport import (
     ConnectionDown,
     ConnectionUp,
     HandshakeFailed,
@@ -463,7 +463,7 @@ def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
     """If it claimed one of them as its own routing id, libzmq would abort the process."""
     code = """
 from coordlib.testing.suites.transport import cluster_keys
-from coordlib.transport.base import ConnectionUp, FrameReceived, TransportSettings
+from coordlib.wire.transport import ConnectionUp, FrameReceived, TransportSettings
 from coordlib_zmq import ZmqTransport
 
 transport = ZmqTransport(TransportSettings(keys=[cluster_keys()]))

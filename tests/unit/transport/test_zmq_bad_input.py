@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 from coordlib.system import raise_limit
 from coordlib.testing.ports import free_port
 from coordlib.testing.suites.transport import Station, cluster_keys, pump
-from coordlib.transport.base import (
+from coordlib.wire.transport import (
     ConnectionDown,
     ConnectionUp,
     HandshakeFailed,

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import pytest
 
 import coordlib
+from coordlib.databases import watchdog
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
-from coordlib.txn.resources import watchdog
 from tests.programs import pause
 from tests.unit.txn.databases import Maria, Postgres
 from tests.unit.txn.engines import Application

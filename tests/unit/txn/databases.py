@@ -12,12 +12,12 @@ import pymysql
 import pytest
 
 import coordlib
+from coordlib.databases.mariadb.resource import MariaDB
+from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+from coordlib.databases.postgresql.resource import AsyncPostgreSQLBranch, PostgreSQL
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
 from coordlib.txn.branches import Resource, ResourceBusy
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
-from coordlib.txn.resources.drivers.psycopg_internals import PsycopgConnection
-from coordlib.txn.resources.mariadb import MariaDB
-from coordlib.txn.resources.postgresql import AsyncPostgreSQLBranch, PostgreSQL
 from tests.programs import until
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ from sqlalchemy import String, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
-from coordlib.txn.resources import SQLAlchemy
+from coordlib.databases import SQLAlchemy
 from tests.unit.txn.databases import Either
 
 

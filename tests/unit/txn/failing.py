@@ -23,10 +23,10 @@ import psycopg
 
 import coordlib
 from coordlib.api.transactions import agent
-from coordlib.node.common.links import Links
+from coordlib.databases import PostgreSQL
+from coordlib.databases.postgresql.resource import PostgreSQLBranch
+from coordlib.node.network.links import Links
 from coordlib.txn import commit, journal
-from coordlib.txn.resources import PostgreSQL
-from coordlib.txn.resources.postgresql import PostgreSQLBranch
 from tests.faults.rig.workloads.bank import Vault
 
 __all__ = ["CRASHES", "PAUSES", "shares"]
@@ -132,7 +132,7 @@ PAUSES: Final[dict[str, Callable[[], None]]] = {
 def _open(cluster: coordlib.Cluster, name: str, where: Any) -> Any:
     if isinstance(where, str):
         return cluster.resource(PostgreSQL(name, where, is_durable=False))
-    from coordlib.txn.resources.mariadb import MariaDB
+    from coordlib.databases.mariadb.resource import MariaDB
 
     return cluster.resource(MariaDB(name, is_durable=False, **where))
 

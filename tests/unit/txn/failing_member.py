@@ -16,8 +16,8 @@ from coordlib import cbor
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import BaseDriver, wall_ms
-from coordlib.node.common.effects import Asker
+from coordlib.node.effects import Asker
+from coordlib.node.loop import BaseDriver, wall_ms
 from coordlib.node.member.requests import RequestService
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import WireRequest

@@ -22,7 +22,17 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
+from coordlib.operations.request import (
+    Do,
+    Failure,
+    OpGen,
+    Pause,
+    Request,
+    Step,
+    StepResult,
+    Success,
+    Together,
+)
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag, resource_tag

@@ -24,14 +24,15 @@ import psycopg
 import pymysql
 
 import coordlib
-from coordlib.api.core.base import ask_gen
+from coordlib.api.base import ask_gen
 from coordlib.api.transactions import agent
-from coordlib.config import Timing
+from coordlib.config.model import Timing
+from coordlib.databases import PostgreSQL
+from coordlib.databases.mariadb import resource as mariadb
+from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.machine.transactions import Transactions
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn import recovery, service_branches
-from coordlib.txn.resources import PostgreSQL, mariadb
-from coordlib.txn.resources.mariadb import MariaDB
 from coordlib.wire.messages import RequestKind
 from tests.fleet import Fleet, Links
 

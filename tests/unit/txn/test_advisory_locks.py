@@ -11,9 +11,9 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.pool import NullPool
 
 import coordlib
+from coordlib.databases.sqlalchemy.resource import SQLAlchemy
 from coordlib.errors import TransactionAborted
 from coordlib.txn.advisory import LockStatement
-from coordlib.txn.resources.sqlalchemy import SQLAlchemy
 from tests.contract.transactions.test_transactions import Store
 from tests.programs import until
 from tests.unit.txn.databases import INSERT, Either, Maria, Postgres, sql

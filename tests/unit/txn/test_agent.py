@@ -13,12 +13,12 @@ import pytest
 
 import coordlib
 from coordlib import cbor
-from coordlib.api.core.base import Node, ask_gen
+from coordlib.api.base import Node, ask_gen
 from coordlib.api.transactions.agent import FORGET_BATCH_MAX, HELPERS, RECOVERY_THREADS, RecoveryAgent
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.common.driver import monotonic_ms
-from coordlib.ops.request import FOREVER_MS, Do, OpGen, Request
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations.request import FOREVER_MS, Do, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.exports import LISTENERS, Listener

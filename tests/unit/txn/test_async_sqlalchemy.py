@@ -21,8 +21,8 @@ from sqlalchemy.util import await_only
 from coordlib import AsyncCluster
 from coordlib.contrib.httpx import AsyncTransport
 from coordlib.contrib.web import ASGIMiddleware
+from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy
 from coordlib.errors import TransactionAborted, UsageError
-from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy
 from tests.unit.txn.databases import Postgres, sql
 from tests.unit.txn.differential.notes import asgi_server
 

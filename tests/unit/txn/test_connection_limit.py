@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.databases import base
+from coordlib.databases.connection_limit import ConnectionLimit
 from coordlib.errors import WaitTimeout
 from coordlib.txn.branches import Finish
-from coordlib.txn.resources import common
-from coordlib.txn.resources.limit import ConnectionLimit
 from tests.unit.txn.conftest import Clock
 from tests.unit.txn.databases import INSERT, Either, Postgres, names, sql, when_free
 
@@ -66,7 +66,7 @@ def test_a_full_pool_times_out_transactions_but_does_not_delay_recovery(db: Eith
 
 
 def test_finishing_has_a_limit_of_its_own(db: Either, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(common, "_FINISHING_MAX", 2)
+    monkeypatch.setattr(base, "_FINISHING_MAX", 2)
     opened: list[object] = []
     resource = db.open(configure=opened.append)
     with ThreadPoolExecutor(20) as pool:

@@ -8,6 +8,7 @@ import psycopg
 import pymysql
 import pytest
 
+from coordlib.databases.base import Phase
 from coordlib.errors import FlavourError, InvariantViolation, UsageError
 from coordlib.txn.branches import (
     AsyncBranch,
@@ -20,7 +21,6 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import cluster_tag
-from coordlib.txn.resources.common import Phase
 from tests.unit.txn.databases import INSERT, Either, Postgres, names, sql, when_free
 
 LOST = (psycopg.OperationalError, pymysql.OperationalError)

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import coordlib
-from coordlib.txn.resources import AsyncSQLAlchemy, PostgreSQL, SQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy, PostgreSQL, SQLAlchemy
 from tests.unit.txn.databases import INSERT, Either, sql
 from tests.unit.txn.engines import save
 

@@ -38,10 +38,10 @@ import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.django import TransactionMiddleware, lock
 from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
+from coordlib.databases.django.internals import Connection
+from coordlib.databases.django.resource import Django
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
-from coordlib.txn.resources.django import Django
-from coordlib.txn.resources.django_internals import Connection
 from tests.programs import pause, until
 from tests.unit.txn.conftest import Clock
 

@@ -16,9 +16,9 @@ import pymysql
 import pytest
 import wrapt
 
+from coordlib.databases.orm import make_adapter
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import BranchFailed, Finish, Vote
-from coordlib.txn.resources.orm import make_adapter
 from tests.unit.txn.conftest import running
 from tests.unit.txn.databases import INSERT, Either, Postgres, names, opened, sql
 
@@ -81,7 +81,7 @@ import sys
 sys.modules["psycopg"] = None
 import django.conf, django.db, sqlalchemy, coordlib
 from sqlalchemy.ext.asyncio import create_async_engine
-from coordlib.txn.resources import AsyncSQLAlchemy, Django, SQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy
 
 host, url = sys.argv[1:]
 database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "coordlib", "HOST": host}

@@ -56,15 +56,15 @@ import psycopg
 import pytest
 
 from coordlib.api.transactions import agent
+from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
+from coordlib.databases.postgresql.resource import PostgreSQLBranch
 from coordlib.errors import CoordError, HeuristicOutcome, TransactionAborted, TransactionOutcomeUnknown
 from coordlib.machine.transactions import Transactions
-from coordlib.node.common.driver import monotonic_ms, wall_ms
-from coordlib.ops.request import OpGen, Request
+from coordlib.node.loop import monotonic_ms, wall_ms
+from coordlib.operations.request import OpGen, Request
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn import commit
 from coordlib.txn.branches import Finish, ResourceBusy
-from coordlib.txn.resources.mariadb import MariaDB, MariaDBBranch
-from coordlib.txn.resources.postgresql import PostgreSQLBranch
 from coordlib.txn.service import RemoteParticipant, Status, Verb, decode_service_call, decode_service_reply
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind

@@ -29,7 +29,7 @@ import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, independent_calls
-from coordlib.txn.resources.sqlite import SQLite
+from coordlib.databases.sqlite import SQLite
 from tests.programs import until
 from tests.unit.txn.databases import INSERT, Postgres
 
@@ -609,7 +609,7 @@ from django.urls import path
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
-from coordlib.txn.resources.postgresql import PostgreSQL
+from coordlib.databases.postgresql.resource import PostgreSQL
 
 cluster = coordlib.local()
 database = cluster.resource(PostgreSQL("shop", sys.argv[1], is_durable=False))

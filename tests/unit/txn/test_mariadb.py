@@ -11,6 +11,7 @@ import pymysql
 import pytest
 from pymysql.cursors import DictCursor, SSCursor
 
+from coordlib.databases.mariadb.resource import MARKER_TABLE, MariaDB
 from coordlib.errors import ConfigError
 from coordlib.testing.databases import MariaDBServer
 from coordlib.txn.branches import (
@@ -23,7 +24,6 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
-from coordlib.txn.resources.mariadb import MARKER_TABLE, MariaDB
 from tests.unit.txn.conftest import Clock, stopped
 from tests.unit.txn.databases import INSERT, Maria, names, opened, sql, when_free
 
@@ -171,7 +171,7 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
     branch.prepare()
     (found,) = maria.resource.prepared()
     sql(branch.connection, "DO RELEASE_ALL_LOCKS()")  # as if the connection had closed
-    monkeypatch.setattr("coordlib.txn.resources.mariadb._DETACHED_S", 0.0)
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
     monkeypatch.setattr(maria.resource, "finish_on", lambda *_: Finish.DONE)
     for commit in (True, False):
         with pytest.raises(ResourceBusy):

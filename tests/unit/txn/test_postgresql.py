@@ -13,6 +13,10 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from coordlib import system
+from coordlib.databases.base import Phase, run
+from coordlib.databases.postgresql import psycopg_internals
+from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+from coordlib.databases.postgresql.resource import PostgreSQL
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import (
@@ -24,10 +28,6 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import BranchName
-from coordlib.txn.resources.common import Phase, run
-from coordlib.txn.resources.drivers import psycopg_internals
-from coordlib.txn.resources.drivers.psycopg_internals import PsycopgConnection
-from coordlib.txn.resources.postgresql import PostgreSQL
 from tests.unit.txn.databases import INSERT, Postgres, names, opened, sql, when_free
 
 

@@ -12,7 +12,7 @@ import pymysql
 import pytest
 
 from coordlib.api.consumers.tables import DatabaseView, Mark
-from coordlib.api.core.positions import join
+from coordlib.api.feeds.positions import join
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.txn.branches import BranchFailed
 

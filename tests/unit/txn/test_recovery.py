@@ -6,7 +6,7 @@ import pytest
 
 from coordlib.machine.limits import Limits
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import Success
+from coordlib.operations.request import Success
 from coordlib.txn.branches import Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished, commit_gen
 from coordlib.txn.exports import LISTENERS, Listener

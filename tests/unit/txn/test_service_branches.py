@@ -16,7 +16,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.ops.request import Do, Failure, OpGen, Request, Step, Success
+from coordlib.operations.request import Do, Failure, OpGen, Request, Step, Success
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal

@@ -26,9 +26,9 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import coordlib
 from coordlib.contrib.web import independent_calls
+from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases.sqlalchemy.savepoints import PostgreSQLSavepoint
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, TransactionAborted, UsageError
-from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy
-from coordlib.txn.resources.sqlalchemy.savepoints import PostgreSQLSavepoint
 from coordlib.wire.keys import generate_secret
 from tests.programs import pause
 from tests.unit.txn.databases import CLUSTER, Either, sql

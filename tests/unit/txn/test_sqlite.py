@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from coordlib.databases.base import Failures
+from coordlib.databases.sqlite import SQLite, SQLiteBranch
 from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import (
     AsyncBranch,
@@ -16,8 +18,6 @@ from coordlib.txn.branches import (
     BranchUnknown,
     PreparedBranch,
 )
-from coordlib.txn.resources.common import Failures
-from coordlib.txn.resources.sqlite import SQLite, SQLiteBranch
 from tests.unit.txn.databases import CLUSTER, names, new_gtid
 
 in_each_journal_mode = pytest.mark.parametrize("path", ["wal", "delete", "truncate"], indirect=True)

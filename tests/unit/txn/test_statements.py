@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.txn.resources.sqlalchemy.statements import Effect, describe
+from coordlib.databases.sqlalchemy.statements import Effect, describe
 
 
 @pytest.mark.parametrize(

@@ -27,13 +27,13 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.databases.mariadb.resource import MariaDB
+from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+from coordlib.databases.postgresql.resource import PostgreSQL, PostgreSQLBranch
+from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases.sqlite import SQLite
 from coordlib.errors import ConfigError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.txn.commit import Unfinished
-from coordlib.txn.resources.drivers.psycopg_internals import PsycopgConnection
-from coordlib.txn.resources.mariadb import MariaDB
-from coordlib.txn.resources.postgresql import PostgreSQL, PostgreSQLBranch
-from coordlib.txn.resources.sqlalchemy import AsyncSQLAlchemy, SQLAlchemy
-from coordlib.txn.resources.sqlite import SQLite
 from tests.interruption import Signal
 from tests.unit.txn.databases import INSERT, Either, Maria, Postgres
 
@@ -701,7 +701,7 @@ def test_an_option_that_cannot_apply_is_refused(postgres: Postgres) -> None:
 def test_sqlalchemy_over_postgresql_needs_no_other_driver(
     cluster: coordlib.Cluster, orm: SQLAlchemy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(sys.modules, "coordlib.txn.resources.mariadb", None)
+    monkeypatch.setitem(sys.modules, "coordlib.databases.mariadb.resource", None)
     with cluster.transaction() as tx:
         tx.enlist(orm).add(Row(name="a"))
 

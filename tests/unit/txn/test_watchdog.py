@@ -17,12 +17,12 @@ import psycopg
 import pymysql
 import pytest
 
+from coordlib.databases import watchdog as module
+from coordlib.databases.mariadb.resource import MariaDB
+from coordlib.databases.postgresql.resource import PostgreSQL
+from coordlib.databases.sqlite import SQLite
+from coordlib.databases.watchdog import Watchdog
 from coordlib.txn.branches import BranchFailed, Vote
-from coordlib.txn.resources import watchdog as module
-from coordlib.txn.resources.mariadb import MariaDB
-from coordlib.txn.resources.postgresql import PostgreSQL
-from coordlib.txn.resources.sqlite import SQLite
-from coordlib.txn.resources.watchdog import Watchdog
 from tests.forking import in_child
 from tests.programs import until
 from tests.unit.txn.conftest import Clock, stopped

@@ -24,9 +24,9 @@ from typing import Any, Final
 import psycopg
 
 import coordlib
+from coordlib.databases import PostgreSQL
 from coordlib.errors import CoordError, DefiniteError, TransactionAborted
 from coordlib.testing.databases import PostgreSQLServer
-from coordlib.txn.resources import PostgreSQL
 from tests.faults.rig.fleet import Fleet
 from tests.faults.rig.workloads import base
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes

@@ -11,7 +11,7 @@ from pathlib import Path
 from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeAlias
 
-from coordlib.api.core.codec import decode_key, decode_value
+from coordlib.api.encoding.codec import decode_key, decode_value
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.node.process.restore import load_directory, open_directory
 from examples.demo.hosts import locked_directories

@@ -15,7 +15,7 @@ from itertools import accumulate
 from typing import Final
 
 from coordlib.errors import DefiniteError, IndeterminateError
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation

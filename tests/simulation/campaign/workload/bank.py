@@ -24,12 +24,12 @@ from __future__ import annotations
 from itertools import count
 from typing import Final, NoReturn
 
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.cbor import decode, encode
 from coordlib.errors import HeuristicOutcome, TransactionAborted, TransactionConflict
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import OpGen, Request
+from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.wire.messages import RequestKind

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.lock import Acquisition
 from coordlib.cbor import decode, encode
 from coordlib.errors import (
@@ -26,8 +26,8 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.common.effects import InboundCall
-from coordlib.ops.request import Do, OpGen, Pause, Request, Together
+from coordlib.node.effects import InboundCall
+from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen

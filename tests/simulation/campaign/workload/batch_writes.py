@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordlib.api.maps.ranges import KeyRange
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker

@@ -7,7 +7,7 @@ from typing import Final
 from coordlib.errors import Overloaded
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.ops.request import OpGen, Request, Success, Together
+from coordlib.operations.request import OpGen, Request, Success, Together
 from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign.workload.site import Service, Task, Worker
 

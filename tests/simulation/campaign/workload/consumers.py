@@ -11,7 +11,7 @@ from coordlib.api.consumers.consumer_groups import ALL, Claim, partition_of
 from coordlib.api.consumers.handlers import Handlers
 from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Site, Task, Worker
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.api.maps.map import ABSENT
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Counters"]

@@ -12,7 +12,7 @@ from coordlib.api.streams.events import event as declare
 from coordlib.api.streams.stream import ANY, EXISTS, Event, ReadingAll, _Reading, _StreamBase, keep_events_gen
 from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.consumers import Consumers
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, cast
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.codec import decode_value, encode_key
+from coordlib.api.base import Node
+from coordlib.api.encoding.codec import decode_value, encode_key
 from coordlib.api.maps.eventual import EventualMap
-from coordlib.config import Tuning
+from coordlib.config.model import Tuning
 from coordlib.eventual.replica import Contents, Replica
 from coordlib.eventual.strategies import FOREVER_MS, STRATEGIES, Causal, CounterStrategy, Strategy
-from coordlib.node.etcd.eventual import rows_of
-from coordlib.node.etcd.keyring import Keyring
-from coordlib.node.etcd.layout import CLUSTER, REPLICA, Archive
-from coordlib.ops.request import OpGen
+from coordlib.node.etcd_log.eventual import rows_of
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.layout import CLUSTER, REPLICA, Archive
+from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from coordlib.api.core.base import ABSENT
+from coordlib.api.base import ABSENT
 from coordlib.api.maps.backends import KeyExpiry
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.ttls import Ttls
 

@@ -31,7 +31,7 @@ from coordlib.ids.layout import Layout
 from coordlib.ids.minter import NeedsWait, NeedsWindow
 from coordlib.machine import commands
 from coordlib.machine.ids import IdWindows
-from coordlib.ops.request import OpGen, Pause, Request
+from coordlib.operations.request import OpGen, Pause, Request
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess, Process
 from coordlib.wire.messages import RequestKind

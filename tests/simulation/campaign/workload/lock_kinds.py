@@ -11,7 +11,7 @@ from coordlib.api.locks.lock import Acquisition, _State
 from coordlib.api.locks.spec import LockSpec, lock_spec, multilock_spec
 from coordlib.errors import LockCancelled, LockLost
 from coordlib.machine.locks import SHARED
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Service, Site, Task, Worker
 from tests.simulation.locks import acquire_gen

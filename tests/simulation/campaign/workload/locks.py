@@ -18,7 +18,7 @@ from coordlib.api.maps.map import ABSENT
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState
-from coordlib.ops.request import Expiry, OpGen, Request, SessionState, SessionView
+from coordlib.operations.request import Expiry, OpGen, Request, SessionState, SessionView
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Key, Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.api.admin.operating import limit_history_gen
-from coordlib.api.core.base import ABSENT
-from coordlib.api.core.codec import encode_key, encode_name, encode_value
+from coordlib.api.base import ABSENT
+from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.map import PastMap
 from coordlib.errors import RevisionCompacted
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordlib.api.core.base import Node
-from coordlib.api.core.codec import encode_key
-from coordlib.api.core.write_buffer import WriteBuffer
+from coordlib.api.base import Node
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import encode_key
 from coordlib.api.maps.backends import MapBackend, TransactionMap
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import KeyExists, TransactionConflict
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.txn.commit import CommitContext, commit_gen

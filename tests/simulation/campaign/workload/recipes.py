@@ -7,13 +7,13 @@ from itertools import count, pairwise
 from threading import BrokenBarrierError
 from typing import Any, Final
 
-from coordlib.api.core.codec import decode_value
+from coordlib.api.encoding.codec import decode_value
 from coordlib.api.recipes.barriers import _BarrierBase, _LatchBase, _parties_of
 from coordlib.api.recipes.elections import Election, _Campaign, once_per_gen
 from coordlib.api.recipes.groups import _GroupBase
 from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
-from coordlib.ops.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Contents, Place

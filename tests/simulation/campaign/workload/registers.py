@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from coordlib.api.maps.map import ABSENT, VersionedValue
 from coordlib.errors import KeyExists
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.keys import Key, Keys
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker

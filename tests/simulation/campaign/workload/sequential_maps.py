@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import Any, Final
 
-from coordlib.api.core.codec import encode_key
+from coordlib.api.encoding.codec import encode_key
 from coordlib.api.maps.batches import Delete, Put, _BatchBase
 from coordlib.api.maps.sequential import _ASK, AsyncSequentialMap
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 from tests.simulation.checks.contents import Place

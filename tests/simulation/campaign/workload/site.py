@@ -10,10 +10,10 @@ from asyncio import CancelledError
 from collections.abc import Callable, Generator
 from typing import Any, Final, NoReturn
 
-from coordlib.api.core.base import Node
+from coordlib.api.base import Node
 from coordlib.api.maps.map import _MapBase
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, IndeterminateError, LeadershipLost
-from coordlib.ops.request import OpGen, Request
+from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import (
     ClientProcess,

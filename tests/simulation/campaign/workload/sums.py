@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.api.maps.counters import _CounterBase
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from tests.simulation.campaign.workload.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Sums"]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordlib.api.core.codec import Span, encode_key, encode_name, key_range
-from coordlib.api.core.feed import Feed
+from coordlib.api.encoding.codec import Span, encode_key, encode_name, key_range
+from coordlib.api.feeds.feed import Feed
 from coordlib.api.maps.watches import MapFeed, only, revision_gen
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import VALUE_AT
-from coordlib.ops.request import OpGen
+from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
 from tests.simulation.campaign.workload.site import Service, Site, Task, Worker
 

@@ -22,7 +22,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.util import greenlet_spawn
 
 import coordlib
-from coordlib.txn.resources import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
 from tests.unit.txn.databases import Either, sql
 
 Steps = list[tuple[int, str]]

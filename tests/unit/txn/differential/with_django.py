@@ -21,7 +21,7 @@ from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
 
 import coordlib
-from coordlib.txn.resources.django import Django
+from coordlib.databases.django.resource import Django
 from tests.unit.txn.differential.notes import POOL_SIZE, STATE, Handled, Service, ThreadedWSGI, asgi_server
 
 if not settings.configured:

@@ -19,7 +19,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware
-from coordlib.txn.resources import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
 from tests.unit.txn.differential.notes import (
     POOL_SIZE,
     STATE,

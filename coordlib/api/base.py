@@ -1,0 +1,361 @@
+"""
+The interface between the API objects and their cluster.
+
+Each API object (`Lock`, `Map`, `Ids`, ...) holds a `Node`. The real implementation is `cluster.node.ClusterNode`, and
+`routing.Shard` is a view of it for one shard. The simulator's processes implement only the part that operations use.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Never, NewType, Protocol, TypeVar, cast
+
+from coordlib.config.model import ClientSettings, milliseconds
+from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
+from coordlib.machine import commands
+from coordlib.node.client.copies import CopiedMaps
+from coordlib.node.effects import InboundCall
+from coordlib.operations.request import (
+    FOREVER_MS,
+    Destination,
+    OpGen,
+    Pause,
+    Request,
+    RequestDriver,
+    SessionListener,
+    SessionView,
+)
+from coordlib.wire.messages import RequestKind
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+    from coordlib.eventual.replica import Replica
+    from coordlib.wire.keys import Claims
+
+__all__ = [
+    "ABSENT",
+    "NOT_GIVEN",
+    "RETRY_INTERVAL_SECONDS",
+    "Absent",
+    "AnyComponent",
+    "AsyncBlock",
+    "Background",
+    "Component",
+    "Node",
+    "NodeDriver",
+    "PersistentComponent",
+    "Revision",
+    "Stalls",
+    "Token",
+    "ask_gen",
+    "deadline_of",
+    "ensure_running",
+    "retry_in_outage_gen",
+]
+
+T = TypeVar("T")
+log = logging.getLogger("coordlib")
+RETRY_INTERVAL_SECONDS: Final = 0.1
+
+
+class _NotGiven:
+    def __repr__(self) -> str:  # `help()` shows it in signatures
+        return "<not given>"
+
+
+NOT_GIVEN: Never = cast(Never, _NotGiven())
+"""The default for an argument that accepts any value, including None."""
+
+
+class Absent:
+    """The type of `coordlib.ABSENT`, the marker for a missing value. It is needed because None is a valid value."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "coordlib.ABSENT"
+
+    def __reduce__(self) -> str:
+        return "ABSENT"
+
+
+ABSENT: Final = Absent()
+
+Revision = NewType("Revision", int)
+"""A number that orders all changes to the store. It is the log index of the change."""
+
+Token = NewType("Token", int)
+"""A fencing token, made of a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits."""
+
+
+class AsyncBlock:
+    """A mixin for asynchronous context managers that raises a helpful error if they are used in a plain `with` statement."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:  # a type checker still finds the mistake
+
+        def __enter__(self, *exception: object) -> None:
+            raise FlavourError(f"{type(self).__name__} is for asyncio: use `async with` instead of `with`")
+
+        __exit__ = __enter__
+
+
+class Node(Protocol):
+    """The interface through which API objects and their operations use the cluster."""
+
+    @property
+    def request_timeout_ms(self) -> int: ...
+
+    @property
+    def drift_percent(self) -> int: ...
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        """
+        The unique id of the node's cluster.
+
+        Raises:
+            NoQuorum: The id is not known yet.
+        """
+
+    def clock(self) -> int:
+        """Return the current monotonic time in whole milliseconds. All deadlines use this clock."""
+
+    # -- sequential maps
+
+    @property
+    def maps(self) -> CopiedMaps:
+        """This process's copies of the maps, which any thread may read with `Maps.peek`."""
+
+    @property
+    def fresh_ms(self) -> int | None:
+        """The `clock` time as of which `maps` is known to be up to date, or None if that is not known yet."""
+
+    def submit(self, request: Request) -> None:
+        """
+        Send a request without waiting for its reply. Do nothing if the node is not running in this process.
+
+        This never blocks or raises.
+        """
+
+    # -- transactions
+
+    def count_transaction(self, *, is_committed: bool) -> None:
+        """Record a commit or an abort in the cluster's statistics. This never blocks or raises."""
+
+    # -- shards, for `routing`
+
+    @property
+    def shard_count(self) -> int:
+        """The number of shards. It is 0 until a client has learnt the number, and never changes afterwards."""
+
+    def shard(self, index: int) -> Node: ...
+
+    def send(self, request: Request) -> None:
+        """Send a request, even while the cluster object is closing. Any error is stored in the request, not raised."""
+
+    # -- for API objects only: operations do not use the rest
+
+    @property
+    def driver(self) -> NodeDriver:
+        """
+        The driver that executes this node's requests.
+
+        Raises:
+            ForkedError, ClusterClosed: The node cannot be used.
+        """
+
+    @property
+    def loop(self) -> AbstractEventLoop:
+        """
+        The event loop whose tasks use this node, or the first such loop if there are several.
+
+        Raises:
+            UsageError: No event loop uses this node.
+        """
+
+    def is_launched(self) -> bool:
+        """Return False if the node has not been started or its start has failed, in which case using it would start it."""
+
+    def enter_loop(self) -> None:
+        """Record the running event loop, if there is one, as a user of this node."""
+
+    def run(self, operation: OpGen[T]) -> T:
+        """Run an operation on the current thread and return its result. See `driver` for possible errors."""
+
+    async def arun(self, operation: OpGen[T]) -> T:
+        """Run an operation in the current task and return its result. See `driver` for possible errors."""
+
+    def measured(self, operation: OpGen[T]) -> OpGen[T]:
+        """Wrap an operation with metrics and tracing, if they are enabled. `run` and `arun` do this automatically."""
+
+    def run_in_background(self, operation: OpGen[None]) -> None:
+        """Start an operation in the background (see `request.start`). See `driver` for possible errors."""
+
+    def component(self, kind: Callable[[Node], AnyComponent]) -> AnyComponent:
+        """Return this process's instance of a component class, creating it on first use."""
+
+    @property
+    def observer_settings(self) -> ClientSettings | None:
+        """The settings with which another client could reach the cluster, including its secrets."""
+
+    @property
+    def background(self) -> dict[Background, None]:
+        """The background work to resume in a forked child or after a restart. Each item adds and removes itself."""
+
+    def register_now(self, subject: object) -> None:
+        """Complete the pending registration of the resource `subject`, if there is one. Raise an error if it fails."""
+
+
+class NodeDriver(RequestDriver, Protocol):
+    """The API's interface to the node thread. `ClientDriver` is the real implementation, and the simulator has its own."""
+
+    start_error: CoordError | None
+    """The error that prevented the driver from starting, if any."""
+    fatal: CoordError | None
+    """The error that stopped the driver after it had started, if any."""
+    replica: Replica
+    """The replica of the eventual maps. It may be replaced until `begin` is called."""
+    read_only_claims: Claims | None
+    """The claims of the node's key if that key is read-only, otherwise None."""
+
+    @property
+    def view(self) -> SessionView: ...
+
+    @property
+    def cluster_uuid(self) -> bytes: ...
+
+    @property
+    def shard_count(self) -> int:
+        """The number of shards, or 0 if it is not known yet."""
+
+    def begin(self) -> None:
+        """Start the driver in the background and return immediately."""
+
+    def start(self) -> None:
+        """Start the driver if necessary, and wait until it is running."""
+
+    def stop(self, timeout_seconds: float) -> None: ...
+
+    @property
+    def maps(self) -> CopiedMaps: ...
+
+    @property
+    def fresh_ms(self) -> int | None: ...
+
+    def add_listener(self, listener: SessionListener) -> None: ...
+
+    def set_call_handler(self, handler: Callable[[InboundCall], None] | None) -> None: ...
+
+    def answer(self, inbound: InboundCall, status: int, body: bytes) -> None: ...
+
+    def stats(self) -> dict[str, Any]: ...
+
+
+class Component(Protocol):
+    """A helper object that exists once per cluster object and process, such as the transaction coordinator."""
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Clean up without raising. Use `run` for any operations, because the cluster object already refuses them."""
+
+
+class Stalls:
+    """
+    A `Component` that tracks why this process's projections and consumer groups are stuck.
+
+    Attributes:
+        sources: The kind and name of each running worker, and a function that returns its current error.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.sources: dict[object, tuple[str, str, Callable[[], Exception | None]]] = {}
+
+    def stats(self) -> list[tuple[str, str, str]]:
+        """Return the kind, name and error class name of each worker that is stuck."""
+        errors = [(kind, name, error()) for kind, name, error in list(self.sources.values())]
+        return sorted(
+            {(kind, name, type(error).__name__) for kind, name, error in errors if error is not None}
+        )
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Do nothing, because the workers stop automatically when the cluster is closed."""
+
+
+class PersistentComponent(Component, Protocol):
+    """A component that survives forks and `close()`, because the application holds references to its objects."""
+
+    def restart(self) -> None:
+        """Make the component usable again when the cluster object is restarted after `close()`."""
+
+
+class Background(Protocol):
+    """Work that runs alongside the application for the lifetime of the cluster object, such as a watch with a callback."""
+
+    @property
+    def needs_loop(self) -> bool:
+        """True if the work runs in an asyncio task instead of a thread."""
+
+    @property
+    def _was_cancelled(self) -> bool:
+        """
+        True if the task was cancelled because its event loop shut down.
+
+        The work then resumes in the next event loop that uses the cluster object.
+        """
+
+    def resume(self) -> None:
+        """
+        Resume the work after a fork or a restart, without blocking.
+
+        If `needs_loop` is true, this is called in the event loop.
+        """
+
+
+AnyComponent = TypeVar("AnyComponent", bound=Component)
+
+
+def ensure_running(node: Node) -> NodeDriver:
+    """Start the node if it is not running, and return its driver. See `Node.driver` for possible errors."""
+    return node.driver
+
+
+def ask_gen(
+    node: Node, kind: RequestKind, body: bytes, sequence: int = 0, to: Destination = None
+) -> OpGen[list[Any]]:
+    """Send a request with the node's request timeout, and return the fields of the reply. See `Request` for the arguments."""
+    reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence, to=to)
+    return commands.decode_reply(reply)
+
+
+def deadline_of(node: Node, timeout: float | None) -> int:
+    """Return the deadline for a wait of `timeout` seconds from now, rounded up so that the wait is never too short."""
+    if timeout is None:
+        return FOREVER_MS
+    wait_ms = milliseconds(timeout, "timeout", low=0, high=10**12)
+    return node.clock() + (wait_ms + 1 if timeout else 0)
+
+
+def retry_in_outage_gen(node: Node, deadline_ms: int, attempt: Callable[[], OpGen[T]]) -> OpGen[T]:
+    """
+    Run `attempt()`, retrying while the cluster is unavailable, until `deadline_ms`.
+
+    Each attempt gets the full request timeout, even if that extends beyond the deadline.
+
+    Raises:
+        NoQuorum, Overloaded: The deadline has passed, and the cluster has not answered.
+    """
+    while True:
+        try:
+            return (yield from attempt())
+        except (NoQuorum, Overloaded) as error:
+            if node.clock() >= deadline_ms:
+                raise
+            log.warning(
+                "still waiting, because the cluster is unavailable: %s",
+                error,
+                extra={"event": "wait.stalled"},
+            )
+        yield Pause(RETRY_INTERVAL_SECONDS)

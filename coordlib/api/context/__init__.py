@@ -1,0 +1,6 @@
+"""
+The context in which an operation runs: the current transaction, and the lock that guards a write.
+
+Start with `scope`, which decides what code is inside a transaction. `write_buffer` holds that transaction's reads and
+writes. Maps, streams and locks depend on this package, whereas `api.transactions` begins and ends transactions.
+"""

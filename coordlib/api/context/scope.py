@@ -1,0 +1,481 @@
+"""
+The scope of a transaction: which code is inside it, and what that code shares.
+
+A context variable holds a stack with one `TransactionBlock` for each `with cluster.transaction()` that the caller is in.
+Each block points to the `Scope` of its transaction, and a nested block that joins the outer one points to the same scope.
+Tasks and `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
+
+Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task that
+outlives its block stays in the closed scope, instead of falling back to writing directly.
+
+`coordlib.api.transactions` begins and finishes transactions.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar, Token
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Final, Literal
+
+from coordlib.api.base import Node
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.routing import root_of
+from coordlib.errors import FlavourError, ForkedError, UsageError
+from coordlib.operations.aio import running_loop
+from coordlib.operations.request import Do, OpGen
+from coordlib.system import fork
+from coordlib.txn.frameworks import UNCOMMITTED, HookContext, OrmSessions, frameworks, like_a_request
+from coordlib.txn.participants import LocalParticipant, next_flush
+from coordlib.txn.transaction import Work
+
+__all__ = [
+    "Hook",
+    "Moment",
+    "Scope",
+    "ScopeRole",
+    "TransactionBlock",
+    "check_hook",
+    "current_block",
+    "current_buffer",
+    "current_scope",
+    "innermost_scope",
+    "live_scope",
+    "start_hook",
+]
+
+log = logging.getLogger("coordlib")
+
+THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
+"""Whether a new thread starts with a copy of its creator's context, which Python supports from version 3.14."""
+
+Hook = Callable[[], Any]
+Moment = Literal["before_commit", "on_commit", "on_abort"]
+
+
+def check_hook(moment: Moment, hook: Hook, *, is_async: bool) -> None:
+    """Raise `UsageError` if calling `hook` would not run its body."""
+    if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
+        raise UsageError(f"{moment}() takes a function without `yield`, which it calls later; got {hook!r}")
+    if inspect.iscoroutinefunction(hook) and not is_async:
+        raise FlavourError(f"a {moment} hook can be an `async def` only in a transaction of an AsyncCluster")
+
+
+_hook_tasks: Final[set[object]] = set()  # event loops keep only weak references
+
+
+def start_hook(result: Awaitable[object]) -> None:
+    """Await the result of an on-commit hook in a new task, and log its exception. Raise `FlavourError` without a loop."""
+
+    async def finish() -> None:
+        try:
+            await result
+        except Exception:
+            log.exception("an on_commit hook failed", extra={"event": "transaction.hook-failed"})
+
+    if (loop := running_loop()) is None:
+        raise FlavourError(
+            "a hook returned a coroutine, which was not run: call on_commit() in the event loop"
+        )
+    _hook_tasks.add(task := loop.create_task(finish()))
+    task.add_done_callback(_hook_tasks.discard)
+
+
+class ScopeRole(Enum):
+    """The role that this process plays in a transaction."""
+
+    INITIATOR = auto()  # it began the transaction, and will commit it
+    SERVICE = auto()  # it runs a call of `cluster.service`
+    HTTP_CALLEE = auto()  # it serves a request that carries an exported transaction
+
+
+class Scope:
+    """
+    The state that is shared by all the code running in one transaction in this process.
+
+    Attributes:
+        work: The transaction's id, deadline and participants.
+        buffer: The transaction's reads and pending writes of the replicated state.
+        is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
+        blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
+        inner_blocks: The nested blocks that have joined the transaction and are still running.
+        fail: A function that records why the work so far may be incomplete, such as an exception that left a nested
+            block.
+        fail_request: A function that records an exception that a web framework is about to turn into a response.
+        transaction: A function that returns the public transaction object, or None once the application has dropped it.
+        revision: The revision of the replicated changes, once they are committed.
+        enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
+        hook_context: Returns a context manager that surrounds each commit or abort hook, such as Flask's application context.
+        sessions: The ORM sessions that have been used, or None if there are none.
+        request_outlasts_vote: True if a middleware will call `expire_sessions` once the rest of the request has run.
+    """
+
+    def __init__(
+        self, node: Node, work: Work, buffer: WriteBuffer, role: ScopeRole, *, is_async: bool
+    ) -> None:
+        self.node = node
+        self.work = work
+        self.buffer = buffer
+        self.role = role
+        self.is_async = is_async
+        self.blocks_event_loop = False
+        self.inner_blocks: set[object] = set()
+        self.fail: Callable[[BaseException | str], None] = work.fail
+        self.fail_request: Callable[[Exception], None] = work.fail
+        self.transaction: Callable[[], object] = lambda: None
+        self.revision = 0
+        self.enlisting = threading.RLock()
+        self.hook_context: HookContext = nullcontext
+        self.sessions: OrmSessions | None = None
+        self.request_outlasts_vote = False
+        self._process = fork.process()
+        self._thread = threading.current_thread()
+        self._hooks: dict[Moment, list[tuple[Hook, Hook | None]]] = {
+            "before_commit": [],
+            "on_commit": [],
+            "on_abort": [],
+        }
+        self._savepoints: _Savepoints | None = None
+
+    @property
+    def is_inherited(self) -> bool:
+        """True if this process is a forked child and the transaction belongs to its parent."""
+        return self._process is not fork.process()
+
+    @property
+    def is_open(self) -> bool:
+        """True while work can still be added. The scope closes just before the commit or the rollback."""
+        return not self.buffer.is_closed and not self.is_inherited
+
+    def check_active(self) -> None:
+        """Raise `UsageError` unless the scope is open. Unlike `WriteBuffer.check_open`, this ignores the timeout."""
+        if self.is_inherited:
+            raise ForkedError("this transaction belongs to the parent process")
+        if self.buffer.is_closed and self.role is ScopeRole.INITIATOR:
+            raise UsageError(f"the transaction has ended ({self.work.describe_end()}): begin another one")
+        if self.buffer.is_closed:
+            raise UsageError(
+                "the call has returned, so it can no longer use its caller's transaction. In an HTTP handler, start "
+                "background work from cluster.on_commit()"
+            )
+
+    # -- ORM sessions
+
+    def has_unfinished_sessions(self) -> bool:
+        """Return True if the application has begun work in an ORM session, and has neither committed nor discarded it."""
+        branches = [each.branch for each in self.work.participants if isinstance(each, LocalParticipant)]
+        return self._has_pending_changes() or any(
+            getattr(each, "has_unfinished_work", False) for each in branches
+        )
+
+    def _has_pending_changes(self) -> bool:
+        return self.sessions is not None and self.sessions.has_pending_changes()
+
+    def check_sessions(self) -> None:
+        """Prevent the commit if a session has changes in memory, which it could otherwise commit independently later."""
+        if self._has_pending_changes():
+            self.work.doom(UNCOMMITTED)
+
+    def expire_sessions(self) -> None:
+        """Keep the rows of a prepared branch, which may yet be rolled back, from reaching the next user of a session."""
+        if self.sessions is not None:
+            self.sessions.expire_objects()
+
+    def reset_sessions_gen(self, *, is_aborted: bool) -> OpGen[None]:
+        """Make the ORM sessions forget what they have done and seen in this scope, which must be closed."""
+        sessions, self.sessions = self.sessions, None
+        if sessions is None:
+            return
+        if is_aborted:
+            sessions.undo_flushes()
+        for step in sessions.reset_steps():
+            _ = yield step
+
+    # -- hooks
+
+    def add_hook(self, moment: Moment, hook: Hook, async_hook: Hook | None = None) -> None:
+        """
+        Register `hook` to run at `moment`: before the commit, after the commit or after an abort.
+
+        If `async_hook` is given and an asyncio task finishes the transaction, `async_hook()` is awaited instead.
+        """
+        self.check_active()
+        if self.role is ScopeRole.SERVICE:
+            raise UsageError(
+                f"{moment}() is for the application that began the transaction. A service can implement "
+                "coordlib.txn.journal.Handler instead"
+            )
+        check_hook(moment, hook, is_async=self.is_async)
+        self._hooks[moment].append((hook, async_hook))
+        if self._savepoints is not None:
+            self._savepoints.note_change()
+
+    @property
+    def has_outcome_hooks(self) -> bool:
+        return bool(self._hooks["on_commit"] or self._hooks["on_abort"])
+
+    def before_commit_gen(self) -> OpGen[None]:
+        """
+        Run the before-commit hooks and flush the ORM sessions.
+
+        This repeats until nothing is left to do, because a hook or a flush may add more hooks or changes.
+        """
+        hooks = self._hooks["before_commit"]
+        while True:
+            if hooks:
+                yield from self._call_gen(*hooks.pop(0))
+            elif step := next_flush(self.work.participants):
+                self.buffer.check_open()  # at the timeout, the database has closed the connection
+                yield step
+            else:
+                break
+            self.buffer.check_open()  # so that the timeout breaks an endless cycle
+        if self.inner_blocks:
+            self.work.doom("an inner block has not ended, so its work may be half done")
+        self.check_sessions()
+
+    def outcome_hooks_gen(self, is_committed: bool | None) -> OpGen[None]:
+        """
+        Call the on-commit or on-abort hooks, and log any exceptions that they raise.
+
+        If `is_committed` is None, the outcome is unknown. In that case, log a warning and call no hooks.
+        """
+        if is_committed is None:
+            log.warning(
+                "the hooks of a transaction are not called, because its outcome is not known yet",
+                extra={"event": "transaction.hook-failed"},
+            )
+            return
+        moment: Moment = "on_commit" if is_committed else "on_abort"
+        for hook, async_hook in self._hooks[moment]:
+            try:
+                yield from self._call_gen(hook, async_hook)
+            except Exception:
+                log.exception(
+                    "an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"}
+                )
+
+    def _call_gen(self, hook: Hook, async_hook: Hook | None) -> OpGen[None]:
+        if self.is_async:
+            with like_a_request():
+                result = (async_hook or hook)()
+                if inspect.isawaitable(result):
+                    yield Do(lambda: None, lambda: result)
+            return
+        # Under `async with` this runs on a thread, because the hook may block.
+        result = yield Do(partial(self._call_blocking, hook), async_hook)
+        if inspect.iscoroutine(result):
+            result.close()
+            raise FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")
+
+    def _call_blocking(self, hook: Hook) -> object:
+        try:
+            with ExitStack() as stack:
+                if threading.current_thread() is not self._thread:
+                    stack.enter_context(like_a_request())
+                if not self.is_open:
+                    stack.enter_context(self.hook_context())
+                    for framework in frameworks:
+                        stack.enter_context(framework.outside_request())
+                return hook()
+        finally:
+            if threading.current_thread() is not self._thread:
+                for framework in frameworks:
+                    framework.release_thread()
+
+    # -- savepoints
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """Undo the block's buffered writes and hooks if it raises. This implements `Transaction.savepoint`."""
+        self.buffer.check_open()
+        if self._savepoints is None:
+            self._savepoints = _Savepoints()
+            self.buffer.on_write = self._savepoints.note_change
+        writes, hook_counts = self.buffer.copy_writes(), [len(hooks) for hooks in self._hooks.values()]
+        savepoint = self._savepoints.begin()
+        try:
+            yield
+        except BaseException:
+            self.buffer.restore_writes(writes)
+            for hooks, count in zip(self._hooks.values(), hook_counts, strict=True):
+                del hooks[count:]
+            if savepoint.has_foreign_work:
+                self.work.doom("a savepoint has undone the work of a task that ran beside it")
+            raise
+        finally:
+            self._savepoints.end(savepoint)
+
+
+class _Savepoint:
+    has_foreign_work = False  # whether a task outside of it has changed the transaction since it began
+
+
+_entered_savepoints: ContextVar[Iterable[_Savepoint]] = ContextVar("coordlib_savepoints", default=())
+
+
+class _Savepoints:
+    """The open savepoints of a transaction, tracked to detect when rolling one back would undo another task's work."""
+
+    def __init__(self) -> None:
+        self._open: set[_Savepoint] = set()
+
+    def begin(self) -> _Savepoint:
+        savepoint = _Savepoint()
+        _entered_savepoints.set(weakref.WeakSet([savepoint, *_entered_savepoints.get()]))
+        self._open.add(savepoint)
+        return savepoint
+
+    def end(self, savepoint: _Savepoint) -> None:
+        self._open.discard(savepoint)
+
+    def note_change(self) -> None:
+        # A new thread that uses `tx.map` has no block, and counts as inside every savepoint.
+        if current_block.get() is not None:
+            for savepoint in self._open.difference(_entered_savepoints.get()):
+                savepoint.has_foreign_work = True
+
+
+# --- the context ------------------------------------------------------------------------------------------
+
+
+class _BlockState(Enum):
+    RUNNING = auto()
+    LEFT = auto()  # copies of its context may still refer to it
+    DROPPED = auto()  # the application dropped the transaction unfinished, and no error has been raised yet
+
+
+class TransactionBlock:
+    """One `with cluster.transaction()` block on the current context's stack. Call `enter` to push it onto the stack."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope = scope
+        self.outer = _innermost_block()
+        self._state = _BlockState.RUNNING
+        self._thread = threading.current_thread()
+        self._token: Token[TransactionBlock | None] | None = None
+
+    def enter(self) -> None:
+        self._token = current_block.set(self)
+
+    @property
+    def encloses_caller(self) -> bool:
+        """True if the current context is inside this block's transaction."""
+        block = current_block.get()
+        while block is not None and block.scope is not self.scope:
+            block = block.outer
+        return block is not None
+
+    def leave(self) -> None:
+        """Leave the block. Blocks may be left in any order and from any context, and more than once."""
+        if self._state is _BlockState.DROPPED:
+            return
+        self._state = _BlockState.LEFT
+        block = current_block.get()
+        if block is self:
+            while block is not None and block._state is _BlockState.LEFT:
+                block = block.outer
+            current_block.set(block)
+
+    def drop(self) -> None:
+        """Mark the transaction as abandoned, so that the next operation inside this block raises and leaves the block."""
+        self._state = _BlockState.DROPPED
+
+    @property
+    def is_dropped(self) -> bool:
+        return self._state is _BlockState.DROPPED
+
+    def remove_if_stale(self) -> bool:
+        """
+        Pop this block from the current context's stack if it is stale, and return True if it was popped.
+
+        A block is stale if it was exited from another context, or if a new thread has inherited it.
+
+        Raises:
+            UsageError: The block's transaction was abandoned. The block has been removed.
+        """
+        if THREADS_INHERIT_CONTEXT and self._is_inherited_by_thread():
+            current_block.set(None)
+            return True
+        if self._state is _BlockState.DROPPED:
+            current_block.set(self.outer)
+            raise UsageError(
+                "this thread or task began a transaction, and dropped it without commit() or rollback(). That transaction "
+                "is rolled back, and this call did nothing. Use a `with` block, which always ends its transaction"
+            )
+        if self._state is _BlockState.RUNNING or self._token is None:
+            return False
+        try:
+            # The block was exited from another context. The reset only succeeds in the context that entered it.
+            current_block.reset(self._token)
+        except (ValueError, RuntimeError):
+            return False  # a copy of that context, such as a task that has outlived the block
+        return True
+
+    def _is_inherited_by_thread(self) -> bool:
+        """Return True if the current context is the copy that Python made when it started this thread."""
+        thread = threading.current_thread()
+        context = getattr(thread, "_context", None)
+        if thread is self._thread or context is None:
+            return False
+        _probe.set(mark := object())  # there is no other way to identify the current context
+        return context.get(_probe) is mark
+
+
+current_block: ContextVar[TransactionBlock | None] = ContextVar("coordlib_transaction", default=None)
+"""The innermost block on any cluster object. It may be stale, so use the functions below except to test for None."""
+
+_probe: ContextVar[object] = ContextVar("coordlib_probe")
+
+
+def _innermost_block() -> TransactionBlock | None:
+    while (block := current_block.get()) is not None and block.remove_if_stale():
+        pass
+    return block
+
+
+def innermost_scope() -> Scope | None:
+    """
+    Return the scope of the caller's innermost transaction on any cluster object, or None if there is none.
+
+    If the application dropped that transaction without ending it, the first call raises `UsageError`.
+    """
+    block = _innermost_block()
+    return None if block is None else block.scope
+
+
+def current_scope(node: Node) -> Scope | None:
+    """
+    Return the scope of the caller's innermost transaction on the cluster object of `node`, or None.
+
+    See `innermost_scope` for possible errors.
+    """
+    block = _innermost_block()
+    while block is not None and block.scope.node is not root_of(node):
+        block = block.outer
+    return None if block is None else block.scope
+
+
+def live_scope(node: Node) -> Scope | None:
+    """Like `current_scope`, but skip a dropped transaction, and leave it to the next operation to report it."""
+    while (block := current_block.get()) is not None and not block.is_dropped and block.remove_if_stale():
+        pass
+    while block is not None and (block.is_dropped or block.scope.node is not root_of(node)):
+        block = block.outer
+    return None if block is None else block.scope
+
+
+def current_buffer(node: Node) -> WriteBuffer | None:
+    """Return the write buffer of the caller's transaction, if any, and bind that transaction to the shard of `node`."""
+    scope = current_scope(node)
+    if scope is None:
+        return None
+    scope.buffer.use(node)
+    return scope.buffer

@@ -1,0 +1,118 @@
+"""
+Turns, which make the callers of `@transactional` functions queue up when they conflict.
+
+A *subject* is the thing that the callers conflict over, such as a key. The turn for a subject is a cluster lock, so it
+is granted in arrival order across all processes. A caller takes the turn after a conflict. Another caller that reads
+the subject in the meantime finds the turn taken, and joins the queue. Without conflicts, no turn is taken and a read
+needs no extra request.
+
+Safety never depends on a turn, because the commit always validates the reads. All failures here are therefore ignored,
+and a waiter takes the turn away from a holder that is slow or dead.
+"""
+
+from __future__ import annotations
+
+import zlib
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from coordlib.api.base import Node
+from coordlib.errors import CoordError, NoQuorum
+from coordlib.machine import commands
+from coordlib.machine.commands import Part
+from coordlib.machine.locks import Locks
+from coordlib.operations.request import GrantWait, OpGen, Request, Withdrawal
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["Turn"]
+
+HOLD_MS_MAX: Final = 5000
+SUBJECTS_MAX: Final = 16
+
+
+def _lock_of(subject: Part) -> bytes:
+    return b"coordlib.turn.%08x" % zlib.crc32(repr(subject).encode())  # a collision only costs time
+
+
+class Turn:
+    """
+    The queueing state of one call to a `@transactional` function, kept across its retries.
+
+    A subject is something that calls conflict over, such as a map key. Its turn is a cluster lock that lets those calls
+    run one at a time. A call acquires the turns for all its subjects at once, so calls cannot deadlock.
+
+    Args:
+        ignored: The subjects for which a read never joins the queue.
+
+    Attributes:
+        may_wait: True if the current attempt may wait at a read. It is False while the attempt holds something that the
+            holder of the turn might need.
+        may_restart: True if an attempt that cannot wait should be abandoned, so that the next attempt can take the
+            turn.
+    """
+
+    def __init__(self, node: Node, timeout_ms: int, ignored: set[Part]) -> None:
+        self.subjects: list[Part] = []
+        self.may_wait = self.may_restart = True
+        self._node = node
+        self._ignored = ignored
+        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # how long a holder may keep its turn
+        # Leaves time for an attempt without the turn.
+        self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
+        self._withdrawal: Withdrawal | None = None
+
+    def check_for(self, subject: Part) -> Part | None:
+        """
+        Return a condition for a read to check: that no other transaction holds the queue lock for `subject`.
+
+        Return None if the read does not need this check.
+        """
+        if self.subjects or subject in self._ignored or not (self.may_wait or self.may_restart):
+            return None
+        return Locks.is_free.part(_lock_of(subject))
+
+    def take_gen(self, shard: Node, subject: Part) -> OpGen[bool]:
+        """
+        Queue behind other transactions that conflict over `subject`, or over any earlier subject of this call.
+
+        Return False without waiting if this call has already queued for these subjects, or has run out of time.
+        """
+        if subject not in self.subjects and len(self.subjects) < SUBJECTS_MAX:
+            self.subjects.append(subject)
+            self.end()
+        if self._withdrawal is not None or self._node.clock() >= self._deadline_ms:
+            return False
+        locks = sorted(set(map(_lock_of, self.subjects)))
+        ask = Request(RequestKind.COMMAND, Locks.claim.encode(locks), self._deadline_ms)
+        self._node, self._withdrawal = shard, Withdrawal(ask, partial(Locks.release.encode, locks[0]))
+        with suppress(CoordError):
+            is_granted, _, _ = commands.decode_reply((yield ask))
+            while not is_granted and shard.clock() < self._deadline_ms:
+                is_granted = yield from self._wait_gen(ask, locks)
+        return True
+
+    def _wait_gen(self, ask: Request, locks: list[bytes]) -> OpGen[bool]:
+        """
+        Wait briefly for the queue locks requested by `ask`, and return True if they were granted.
+
+        If they were not, break any of those locks whose holder has kept it for too long.
+        """
+        view, until_ms = ask.view, min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
+        assert view is not None
+        query = Locks.acquisition.encode(locks[0], view.session_id, ask.sequence)
+        with suppress(NoQuorum):
+            yield GrantWait(RequestKind.WAIT, query, until_ms, sequence=ask.sequence, view=view)
+            return True
+        for lock in locks:
+            reply = yield Request(RequestKind.QUERY, Locks.contenders.encode(lock), self._deadline_ms)
+            (rows,) = commands.decode_reply(reply)
+            if any(held_ms >= self._hold_ms for _, _, _, held_ms, *_ in rows):
+                yield Request(RequestKind.COMMAND, Locks.seize.encode(lock), self._deadline_ms)
+        return False
+
+    def end(self) -> None:
+        """Release this call's queue locks, or stop waiting for them. This is idempotent, and never blocks or raises."""
+        if self._withdrawal is not None:
+            self._node.submit(Withdrawal(self._withdrawal.command, self._withdrawal.undo))
+            self._withdrawal = None

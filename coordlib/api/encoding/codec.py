@@ -1,0 +1,396 @@
+"""
+The canonical encoding of map keys and values, which is the same on every machine and in every version.
+
+`compare_and_set` compares the encoded bytes. The arguments and results of services use the same encoding.
+
+A value is decoded exactly as it was written. It must have one of these types, and subclasses are not accepted:
+
+* None, bool, int (64 bits), float (finite), str, bytes;
+* list, tuple, and dict (with str keys, whose order is not preserved);
+* datetime, date, Decimal (finite, with at most 1,000 digits and an exponent within 10,000 of zero), UUID.
+
+Two values have the same encoding if they are equal and Python also prints them the same way. The following therefore
+differ: 1, 1.0 and True; [1] and (1,); Decimal("1.0") and Decimal("1.00"); 12:00 UTC and 14:00+02:00. An aware datetime
+keeps its `ZoneInfo`. For any other kind of time zone, only the UTC offset is kept.
+
+Values of other types are rejected before they are sent. To store them, give the map a `Codec`.
+
+Keys are str, bytes or int. Their encodings sort in the same order as the keys themselves, which defines the order of a
+map.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from datetime import date, datetime
+from decimal import Decimal
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
+from zoneinfo import ZoneInfo, available_timezones
+
+import cbor2
+
+from coordlib import cbor
+from coordlib.config.model import plain_name
+from coordlib.errors import UsageError
+from coordlib.quotas import too_large
+
+__all__ = [
+    "CANONICAL",
+    "EVERYTHING",
+    "Codec",
+    "Span",
+    "decode_key",
+    "decode_value",
+    "encode_key",
+    "encode_name",
+    "encode_value",
+    "key_range",
+]
+
+DEPTH_MAX: Final = 12
+KEY_SIZE_BYTES_MAX: Final = 4096
+VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
+NAME_SIZE_BYTES_MAX: Final = 255
+
+# Converting between Decimal and int takes quadratic time. PostgreSQL has the same limit for the precision of a NUMERIC.
+DECIMAL_DIGITS_MAX: Final = 1000
+DECIMAL_EXPONENT_MAX: Final = 10_000
+_MANTISSA_LIMIT: Final = 10**DECIMAL_DIGITS_MAX
+
+OBJECT_TAG: Final = 27
+"""
+The CBOR tag for types that have no tag of their own. The content is [type name, arguments...].
+
+Source: http://cbor.schmorp.de/generic-object
+"""
+
+
+class Codec(NamedTuple):
+    """A pair of functions that convert a map's values to and from bytes. Equal values must produce equal bytes."""
+
+    encode: Callable[[Any], bytes]
+    decode: Callable[[bytes], Any]
+
+
+# --- values -----------------------------------------------------------------------------------------------
+
+
+_TOO_DEEP: Final = f"values may be nested {DEPTH_MAX} deep, and this one is deeper or contains itself"
+
+
+class Unfit(Exception):
+    """
+    Raised when part of a value cannot be stored or does not match its declared type.
+
+    `path` locates that part, innermost step first, as in ["[3]", ".lines"].
+    """
+
+    def __init__(self, why: str) -> None:
+        self.why = why
+        self.path: list[str] = []
+
+    def place(self, root: str = "value") -> str:
+        return root + "".join(reversed(self.path))
+
+    def refusal(self, root: str = "value") -> UsageError:
+        return UsageError(f"{self.place(root)} cannot be stored: {self.why}. Nothing was sent")
+
+
+class _Walk:
+    """
+    A traversal that validates a value and adds the CBOR tags that it needs.
+
+    The traversal stops as soon as the value is known to be too large. Otherwise, nested lists that refer to the same
+    items many times could exhaust memory.
+
+    Attributes:
+        is_canonical: True if cbor2 will encode the result canonically without its much slower canonical mode.
+    """
+
+    is_canonical = True
+    has_arrays = False
+    _size = 0  # a lower bound on the encoded size
+
+    def convert(self, value: Any, depth: int = 0) -> Any:
+        """
+        Validate `value` and convert it to a form that cbor2 can encode.
+
+        Raises:
+            Unfit: The value cannot be stored.
+            UsageError: The value is too large.
+        """
+        kind = type(value)
+        self._size += len(value) if kind is str or kind is bytes else 1
+        if self._size > VALUE_SIZE_BYTES_MAX:
+            raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, self._size)
+        if kind is str:
+            if not value.isascii():
+                _check_text(value)
+        elif kind is int:
+            if not -(1 << 63) <= value < 1 << 63:
+                raise Unfit("it does not fit into 64 bits; use a str or a Decimal")
+        elif kind is float:
+            if not math.isfinite(value):
+                raise Unfit(f"{value} is not a finite number; use None or a str")
+            self.is_canonical = False
+        elif kind is list:
+            return self._convert_all(value, depth)
+        elif kind is dict:
+            return self._convert_dict(value, depth)
+        elif kind is tuple:
+            return cbor2.CBORTag(OBJECT_TAG, ["python/tuple", *self._convert_all(value, depth)])
+        elif value is not None and kind is not bytes and kind is not bool:
+            return _tag(value)
+        return value
+
+    def _convert_dict(self, value: dict[Any, Any], depth: int) -> dict[str, Any]:
+        if depth == DEPTH_MAX:
+            raise Unfit(_TOO_DEEP)
+        for key in value:
+            if type(key) is not str:
+                raise Unfit(f"keys of a dict must be str, and it has {key!r:.50}")
+        converted = {}
+        for key in sorted(sorted(value), key=len) if len(value) > 1 else value:
+            self._size += len(key)
+            try:
+                if not key.isascii():
+                    _check_text(key)
+                    self.is_canonical = False  # keys are sorted by their number of bytes
+                converted[key] = self.convert(value[key], depth + 1)
+            except Unfit as unfit:
+                unfit.path.append(f"[{key!r:.50}]")
+                raise
+        return converted
+
+    def _convert_all(self, items: Iterable[Any], depth: int) -> list[Any]:
+        self.has_arrays = True
+        if depth == DEPTH_MAX:
+            raise Unfit(_TOO_DEEP)
+        converted = []
+        for place, item in enumerate(items):
+            try:
+                converted.append(self.convert(item, depth + 1))
+            except Unfit as unfit:
+                unfit.path.append(f"[{place}]")
+                raise
+        return converted
+
+
+def _check_text(value: str) -> None:
+    try:
+        value.encode()
+    except UnicodeEncodeError as error:
+        raise Unfit(f"it is not valid text ({error.reason} at {error.start})") from None
+
+
+def _tag(value: Any) -> cbor2.CBORTag:
+    kind = type(value)
+    if kind is datetime:
+        if value.utcoffset() is None:
+            return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat()])
+        if type(value.tzinfo) is ZoneInfo and value.tzinfo.key:
+            return cbor2.CBORTag(
+                OBJECT_TAG, ["python/datetime", value.isoformat(), value.tzinfo.key, value.fold]
+            )
+        if datetime.fromisoformat(value.isoformat()) != value:  # PEP 495
+            raise Unfit(
+                "the clocks of its time zone change then, so it equals no time with an offset; use ZoneInfo or UTC"
+            )
+        return cbor2.CBORTag(0, value.isoformat())
+    if kind is date:
+        return cbor2.CBORTag(1004, value.isoformat())
+    if kind is UUID:
+        return cbor2.CBORTag(37, value.bytes)
+    if kind is Decimal:
+        sign, digits, exponent = value.as_tuple()
+        if not isinstance(exponent, int):
+            raise Unfit(f"{value} is not a finite number; use None or a str")
+        if len(digits) > DECIMAL_DIGITS_MAX or abs(exponent) > DECIMAL_EXPONENT_MAX:
+            raise Unfit(
+                f"a Decimal may have {DECIMAL_DIGITS_MAX} digits and an exponent within {DECIMAL_EXPONENT_MAX} of zero; "
+                "round it, or use a str"
+            )
+        return cbor2.CBORTag(4, [exponent, int(Decimal((sign, digits, 0)))])
+    raise Unfit(
+        f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, Decimal or "
+        "UUID, or give the map a value_type or a codec"
+    )
+
+
+def _restore(content: Any, _: bool) -> Any:
+    """Decode the content of an OBJECT_TAG."""
+    name, *arguments = content
+    if name == "python/tuple":
+        return tuple(arguments)
+    if name == "python/datetime":
+        return _restore_datetime(*arguments)
+    raise ValueError(f"unknown type {name!r:.50}")
+
+
+def _restore_big_integer(content: Any, _: bool, *, is_negative: bool) -> int:
+    """Decode the content of tag 2 or 3, which `encode_value` writes only for the mantissa of a Decimal."""
+    if type(content) is not bytes:
+        raise ValueError("a big integer must be a byte string")
+    number = ~int.from_bytes(content) if is_negative else int.from_bytes(content)
+    if abs(number) >= _MANTISSA_LIMIT:
+        raise ValueError(f"a number has more than {DECIMAL_DIGITS_MAX} digits")
+    return number
+
+
+def _restore_decimal(content: Any, _: bool) -> Decimal:
+    exponent, mantissa = content
+    if type(exponent) is not int or type(mantissa) is not int or abs(exponent) > DECIMAL_EXPONENT_MAX:
+        raise ValueError("a Decimal must consist of two integers, and its exponent must be within range")
+    return Decimal(f"{mantissa}E{exponent}")
+
+
+def _restore_datetime(text: str, zone: str | None = None, fold: int = 0) -> Any:
+    value = datetime.fromisoformat(text)
+    if zone is None or zone.removeprefix("posix/").removeprefix("right/") not in _known_zones():
+        return value  # if this host lacks the zone, the offset still gives the instant
+    return value.replace(tzinfo=ZoneInfo(zone), fold=fold)
+
+
+# `ZoneInfo` searches the disk and tries imports for each unknown name, and one value can hold thousands of them.
+_known_zones: Final = cache(available_timezones)
+
+
+_TAGS: Final = cbor.allow_tags(
+    {
+        **dict.fromkeys((0, 37, 1004)),  # cbor2 itself decodes date/time strings, UUIDs and dates
+        2: partial(_restore_big_integer, is_negative=False),
+        3: partial(_restore_big_integer, is_negative=True),
+        4: _restore_decimal,
+        OBJECT_TAG: _restore,
+    }
+)
+
+
+def encode_value(value: Any, root: str = "value") -> bytes:
+    """
+    Encode a value canonically.
+
+    Args:
+        root: The name of the value in error messages, as in "value['lines'][3] cannot be stored".
+
+    Raises:
+        UsageError: Part of the value cannot be stored, or its encoding is longer than 1 MiB.
+    """
+    walk = _Walk()
+    try:
+        converted = walk.convert(value)
+    except Unfit as unfit:
+        raise unfit.refusal(root) from None
+    encode = cbor.encode_interruptibly if walk.has_arrays else cbor.encode
+    data = encode(converted, canonical=not walk.is_canonical)
+    if len(data) > VALUE_SIZE_BYTES_MAX:
+        raise too_large("the value", "value_size_bytes_max", VALUE_SIZE_BYTES_MAX, len(data))
+    return data
+
+
+def decode_value(data: bytes) -> Any:
+    """
+    Decode a value. The time taken is proportional to the size of `data`, even if a hostile client wrote it.
+
+    Raises:
+        CBORError: `data` was not produced by `encode_value`.
+    """
+    return cbor.decode_untrusted(data, tags=_TAGS, depth_max=3 * DEPTH_MAX)
+
+
+CANONICAL: Final = Codec(encode_value, decode_value)
+
+
+# --- keys and names ---------------------------------------------------------------------------------------
+
+
+Span: TypeAlias = tuple[bytes, bytes | None]
+"""A range of encoded keys, from an inclusive start to an exclusive stop. A stop of None means no upper bound."""
+
+EVERYTHING: Final[Span] = (b"", None)
+
+# The first byte of an encoded key is its type, so integers sort first, followed by bytes and then strings.
+_INT: Final = b"\x01"
+_BYTES: Final = b"\x02"
+_STR: Final = b"\x03"
+_INT_OFFSET: Final = 1 << 63
+
+
+def encode_key(key: Any) -> bytes:
+    """
+    Encode a map key, which must be str, bytes or int.
+
+    Encoded keys of the same type sort in the same order as the original keys. A bool is rejected, because a dict treats
+    True and 1 as the same key.
+
+    Raises:
+        UsageError: The key has another type, cannot be encoded, or is longer than 4 KiB.
+    """
+    kind = type(key)
+    try:
+        if kind is str or isinstance(key, str):
+            data = _STR + key.encode()
+        elif kind is int:
+            data = _INT + (key + _INT_OFFSET).to_bytes(8)
+        elif kind is bytes:
+            data = _BYTES + key
+        else:
+            raise UsageError(f"a key must be str, bytes or int; got {kind.__name__}")
+    except UnicodeError as exc:
+        raise UsageError(f"the key cannot be encoded: {exc}") from exc
+    except OverflowError:
+        raise UsageError("the key does not fit into 64 bits; use a str") from None
+    if len(data) > KEY_SIZE_BYTES_MAX:
+        raise too_large("the key", "key_size_bytes_max", KEY_SIZE_BYTES_MAX, len(data))
+    return data  # type: ignore[no-any-return]  # two bytes objects, joined
+
+
+def decode_key(data: bytes) -> Any:
+    """Decode a key that was encoded by `encode_key`."""
+    kind = data[:1]
+    if kind == _STR:
+        return data[1:].decode()
+    if kind == _BYTES:
+        return data[1:]
+    return int.from_bytes(data[1:]) - _INT_OFFSET
+
+
+def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
+    """
+    Return the range of encoded keys that begin with `prefix` and satisfy `start <= key < stop`.
+
+    The range only contains keys of the same type as the arguments.
+
+    Raises:
+        UsageError: The arguments have different types, or a type that is not allowed.
+    """
+    given = [bound for bound in (prefix, start, stop) if bound is not None]
+    if not given:
+        return EVERYTHING
+    if len({type(plain_name(bound)) for bound in given}) > 1:
+        raise UsageError("prefix, start and stop must be of one type: that of the keys that are wanted")
+    if type(prefix) is int:
+        raise UsageError(f"a prefix must be str or bytes; got {prefix!r}")
+    first = encode_key(given[0])[:1] if prefix is None else encode_key(prefix)
+    # The type byte is never 0xFF, so there is always a byte to increment.
+    body = first.rstrip(b"\xff")
+    end = body[:-1] + bytes([body[-1] + 1])
+    if start is not None:
+        first = max(first, encode_key(start))
+    return first, end if stop is None else min(end, encode_key(stop))
+
+
+def encode_name(name: str, what: str) -> bytes:
+    """Validate and encode the name of a map, lock or similar object. `what` names the kind of object in error messages."""
+    if not isinstance(name, str) or not name:
+        raise UsageError(f"the name of a {what} must be a non-empty str; got {name!r}")
+    try:
+        data = name.encode()
+    except UnicodeError as exc:
+        raise UsageError(f"the name of a {what} cannot be encoded: {exc}") from exc
+    if len(data) > NAME_SIZE_BYTES_MAX:
+        raise too_large(f"the name of a {what}", "name_size_bytes_max", NAME_SIZE_BYTES_MAX, len(data))
+    return data

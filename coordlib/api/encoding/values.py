@@ -1,0 +1,116 @@
+"""The value encoding and type variables that are shared by all kinds of map."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Generic
+
+from coordlib.api.encoding import versions
+from coordlib.api.encoding.codec import CANONICAL, Codec, Unfit
+from coordlib.api.encoding.value_types import TypedCodec, codec_for
+from coordlib.cbor import CBORError
+from coordlib.config.model import plain_name
+from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
+
+__all__ = ["HasValues"]
+
+if TYPE_CHECKING:
+    # Type checkers can resolve typing_extensions even if it is not installed. Thanks to the defaults, `Map` is short
+    # for `Map[Any, Any]`, and `get` and `pop` need no overloads. However, mypy does not accept None as the value of a
+    # parameter of type `DefaultOrNone`.
+    from typing import Never
+
+    from typing_extensions import TypeVar
+
+    K = TypeVar("K", default=Any)
+    V = TypeVar("V", default=Any)
+    DefaultOrNone = TypeVar("DefaultOrNone", default=None)
+    DefaultOrNothing = TypeVar("DefaultOrNothing", default=Never)
+else:
+    from typing import TypeVar
+
+    K, V = TypeVar("K"), TypeVar("V")
+
+
+class HasValues(Generic[K, V]):
+    """The base class of all maps, which holds the map's name and encodes and decodes its values with a type or a codec."""
+
+    def __init__(self, name: str, codec: Codec | None, value_type: type[V] | None) -> None:
+        if value_type is not None:
+            if codec is not None:
+                raise UsageError("a map has a value_type or a codec, not both")
+            codec = codec_for(value_type)
+        self.name = plain_name(name)
+        self._codec = codec or CANONICAL
+        self._is_typed = isinstance(codec, TypedCodec)
+        self._has_classes = isinstance(codec, TypedCodec) and codec.has_classes
+        # With coordlib's own codecs, an unexpected exception is a bug, so it is not wrapped.
+        self._is_own_codec = self._is_typed or codec in (None, CANONICAL)
+
+    def _encode(self, value: V) -> bytes:
+        try:
+            data = self._codec.encode(value)
+        except Exception as error:
+            if isinstance(error, CoordError) or self._is_own_codec:
+                raise
+            raise UsageError(
+                f"the map's codec cannot encode the value: {error!r}. Nothing was sent"
+            ) from error
+        if type(data) is not bytes:
+            raise UsageError(f"the map's codec must encode to bytes, not {type(data).__name__}")
+        return data
+
+    def _decode(self, key: K, data: bytes) -> V:
+        try:
+            value: V = self._codec.decode(data)
+        except Unfit as unfit:
+            raise self._unfit(key, data, unfit, "Give new fields a default") from None
+        except Exception as error:
+            if self._is_own_codec and not isinstance(error, CBORError):
+                raise
+            raise ValueUnreadable(
+                f"key {key!r} of map {self.name!r} cannot be decoded: {error!r}. Use the same codec everywhere",
+                map=self.name,
+                key=key,
+                value=data,
+            ) from error
+        return value
+
+    def _merge(self, key: K, stored: bytes | None, data: bytes) -> bytes:
+        """
+        Return the new encoded value `data`, plus any fields of the `stored` value that the value class does not declare.
+
+        This keeps a write from erasing fields that another version of the application has stored.
+
+        Raises:
+            ValueUnreadable: Those fields cannot be preserved.
+        """
+        if stored is None or not self._has_classes:
+            return data
+        try:
+            return versions.merge(self._codec, stored, data)
+        except Unfit as unfit:
+            raise self._unfit(key, stored, unfit) from None
+
+    def _is_equal(self, stored: bytes | None, expected: bytes | None) -> bool:
+        """Return True if `stored` represents the `expected` value, even if another version of the class wrote it."""
+        if stored is None or expected is None or not self._is_typed:
+            return stored == expected
+        return versions.is_equal(self._codec, stored, expected)
+
+    def _unfit(
+        self,
+        key: K,
+        data: bytes,
+        unfit: Unfit,
+        advice: str = "Nothing was written. Use the version that wrote it",
+    ) -> ValueUnreadable:
+        return ValueUnreadable(
+            f"key {key!r} of map {self.name!r}: {unfit.place()} does not fit the map's value_type: {unfit.why}. {advice}, "
+            "or change the value by a map without a value_type",
+            map=self.name,
+            key=key,
+            value=CANONICAL.decode(data),
+        )
+
+    def _missing(self, key: K) -> KeyMissing:
+        return KeyMissing(f"key {key!r} is not in map {self.name!r}", key=key)

@@ -1,0 +1,340 @@
+"""
+Resumable feeds, which deliver map changes to watches and events to subscriptions, once and in order.
+
+A `Feed` long-polls a member starting from its cursor, which is the last revision or position that it has seen (see
+`node.member.local_queries`). Because any member can answer, the feed resumes from its cursor after a reconnect, a
+change of leader or a restart. The only buffer is the history that the members retain anyway, so a slow consumer uses no
+extra memory.
+
+Everything that follows changes obeys the same contract:
+
+* The starting point is fixed by the call that creates the feed. For asyncio, see `AsyncFeedIterator`.
+* Each reply advances the cursor, even if it contains nothing of interest.
+* If a member is unresponsive, lagging or has no leader, the feed switches to another member (see
+  `node.client.local_queries`).
+* If no member answers, or changes are missing from the history, an iterator raises. Background work instead logs a
+  warning and continues, reloading the state if necessary.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, Generic, Self, TypeVar
+
+from coordlib.api.base import AsyncBlock, Node
+from coordlib.api.feeds.positions import latest, part_of, widen_error, with_part
+from coordlib.api.routing import Router, count_gen
+from coordlib.errors import CoordError, NoQuorum, Overloaded, RevisionCompacted
+from coordlib.machine import commands
+from coordlib.node.client.local_queries import POLL_MS_MIN
+from coordlib.operations.request import FOREVER_MS, Interruption, Join, OpGen, Pause, Request, wake_all
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["AsyncFeedIterator", "Feed", "FeedIterator", "FeedIteratorBase", "ShardsFeed"]
+
+log = logging.getLogger("coordlib")
+
+T = TypeVar("T")
+
+RETRY_SECONDS: Final = 0.1
+
+
+@lru_cache(maxsize=4)
+def _answer(reply: bytes) -> list[Any]:
+    """Decode a reply. The result is cached so that feeds that sent the same query can share it."""
+    return commands.decode_reply(reply)
+
+
+class Feed:
+    """
+    A source of the changes or events after a cursor (a revision or position), which it fetches on demand.
+
+    Args:
+        question: A function that builds the query for the items after a cursor. The reply is the next cursor and a list
+            of items.
+
+    Attributes:
+        found: The items that have been fetched but not yet returned.
+        since: The cursor that follows the items in `found`.
+        index: The index of the shard that `found` came from, if the feed follows several shards.
+        others: The parts of `since` that belong to all the other shards.
+    """
+
+    index = others = 0
+    _has_warned = False
+
+    def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
+        self._node = node
+        self._question = question
+        self.since = since
+        self.found: deque[Any] = deque()
+        self.request: Request | None = None  # the poll in progress
+
+    def interrupt(self, node: Node) -> None:
+        """Interrupt the poll that is in progress, if any. This method is thread-safe."""
+        if (request := self.request) is not None:
+            node.driver.submit(Interruption(request))
+
+    def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
+        """Poll for the next items with `poll_gen`, remove them from `found` and return them."""
+        yield from self.poll_gen(until_ms)
+        found, self.found = self.found, deque()
+        return list(found)
+
+    def poll_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        """Fetch the next items like `fill_gen`, but log a warning instead of raising NoQuorum if no member answers."""
+        try:
+            yield from self.fill_gen(until_ms)
+        except NoQuorum as error:
+            if not self._has_warned:
+                log.warning("changes are not arriving: %s", error, extra={"event": "feed.stalled"})
+            self._has_warned = True
+        else:
+            self._has_warned = False
+
+    def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        """
+        Fetch the next items into `found`, which must be empty. Wait until there are some, or until the poll times out.
+
+        Raises:
+            RevisionCompacted: Some of the items have been dropped, or the cursor was lost in a restore.
+            NoQuorum: No member answered within the request timeout. The next call resumes from the same cursor.
+        """
+        body, deadline_ms = self._next_question(), self._deadline_ms()
+        self.request = Request(RequestKind.LOCAL_QUERY, body, min(until_ms, deadline_ms))
+        try:
+            reply = yield self.request
+        except NoQuorum:
+            if until_ms < deadline_ms:
+                return
+            raise
+        except Overloaded:
+            yield Pause(RETRY_SECONDS)
+            return
+        finally:
+            self.request = None
+        # Not interrupted, and not already fetched by another task.
+        if reply and body == self._next_question():
+            up_to, rows = _answer(reply)
+            self._accept(max(self.since, up_to), rows)  # the member may be behind
+
+    def _deadline_ms(self) -> int:
+        return self._node.clock() + max(self._node.request_timeout_ms, POLL_MS_MIN)
+
+    def _next_question(self) -> bytes:
+        return self._question(self.since)
+
+    def _accept(self, up_to: int, rows: list[Any]) -> None:
+        self.since, self.found = up_to, deque(rows)  # no call in between, so Ctrl-C cannot separate them
+
+
+class ShardsFeed(Feed):
+    """
+    A feed that combines the items of all shards.
+
+    The cursor has one part per shard (see `positions`). A poll stays outstanding at every shard, even between fetches.
+    Each fetch returns the items of one shard, rotating among the shards that have answered.
+    """
+
+    def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
+        super().__init__(node, question, since)
+        self._router = Router(node, lambda: node)
+        self._asked: dict[int, Request] = {}  # by shard, oldest first
+        self._early: Request | None = None  # uses its caller's deadline, so a timeout is not an error
+        self._joins: deque[Request] = deque()
+
+    def interrupt(self, node: Node) -> None:
+        super().interrupt(node)
+        for request in self._asked.copy().values():
+            self._router.submit(Interruption(request))
+
+    def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
+        deadline_ms = self._deadline_ms()
+        end_ms = min(until_ms, deadline_ms)
+        try:
+            count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", end_ms))
+            if count == 1:
+                yield from super().fill_gen(until_ms)
+                return
+            for index in range(count):
+                self._ask(
+                    index, deadline_ms if index else end_ms, is_early=not index and end_ms < deadline_ms
+                )
+            yield Join(self._add, end_ms)
+        except NoQuorum:
+            # No node thread completed them, perhaps because they belong to the parent process.
+            self._asked = {}
+            if until_ms < deadline_ms:
+                return
+            raise
+        index = self._answered()
+        if index < 0 or self.found:
+            return  # another task got there first
+        request = self._asked.pop(index)
+        if isinstance(request.error, Overloaded):
+            yield Pause(RETRY_SECONDS)
+        elif isinstance(request.error, RevisionCompacted):
+            raise widen_error(request.error, self.since, index)
+        elif request.error is not None:
+            if not (request is self._early and isinstance(request.error, NoQuorum)):
+                raise request.error
+        elif request.reply:
+            up_to, rows = _answer(request.reply)
+            since, found = latest(self.since, with_part(0, index, up_to)), deque(rows)
+            self.index, self.others = index, with_part(since, index, 0)
+            self.since, self.found = since, found
+
+    def _ask(self, index: int, deadline_ms: int, *, is_early: bool) -> None:
+        """
+        Send a poll to shard `index`, unless an identical poll is already outstanding.
+
+        `is_early` means that `deadline_ms` is the caller's own, shorter deadline, so a timeout is not an error. Only
+        the poll of shard 0 uses that deadline.
+        """
+        before = self._asked.get(index)
+        body = self._question(part_of(self.since, index))
+        if before is not None:
+            if before.body == body and (index or before.reply or before.deadline_ms <= deadline_ms):
+                return
+            before.wake = None
+            self._router.submit(Interruption(before))
+        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms, to=index)
+        request.wake = self._wake
+        self._router.submit(request)
+        self._asked[index] = request
+        if is_early:
+            self._early = request
+
+    def _answered(self) -> int:
+        """Return the index of a shard whose poll has completed, or -1 if there is none."""
+        ended = (index for index, asked in self._asked.items() if asked.reply is not None or asked.error)
+        return next(ended, -1)
+
+    def _add(self, join: Request) -> None:
+        join.reply = b""
+        self._joins.append(join)
+        if self._answered() >= 0:
+            self._wake()
+
+    def _wake(self) -> None:
+        with suppress(IndexError):  # several threads may do this at once
+            while True:
+                wake_all([self._joins.popleft()])
+
+
+class FeedIteratorBase(Generic[T]):
+    """
+    The base class of the sync and async iterators over a feed.
+
+    If `has_begun` is true, iteration starts at the feed's cursor. Otherwise, it starts at the cluster's
+    current revision or position.
+    """
+
+    def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
+        self._node = node
+        self._feed = feed
+        self._has_begun = has_begun
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Stop the iteration and wake any thread or task that is waiting in it. This method is thread-safe and idempotent."""
+        self._is_closed = True
+        # The node is closed or belongs to the parent process, so nothing is waiting.
+        with suppress(CoordError):
+            self._feed.interrupt(self._node)
+
+    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+        """Return the current revision or position, using an `OrderedQuery`."""
+        raise NotImplementedError
+
+    @property
+    def _found(self) -> deque[Any]:
+        """The raw items that have been fetched but not yet returned."""
+        return self._feed.found
+
+    def _show(self, found: Any) -> T:
+        """Convert a raw item from `_found` to the object that the application receives."""
+        raise NotImplementedError
+
+    def _take(self) -> T:
+        """Remove and return the next item. If Ctrl-C interrupts this method, the next call returns the same item."""
+        found = self._found
+        try:
+            shown = self._show(found[0])
+        except CoordError:  # the item cannot be decoded
+            found.popleft()
+            raise
+        del found[0]  # no call follows, so Ctrl-C cannot lose the item
+        return shown
+
+    def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
+        if not self._has_begun:
+            since = yield from self._now_gen(
+                deadline_ms or self._node.clock() + self._node.request_timeout_ms
+            )
+            if not self._has_begun:  # another task or the background query may have been faster
+                self._feed.since, self._has_begun = since, True
+
+    def _wait_gen(self) -> OpGen[None]:
+        """Wait until an item is available or the iterator is closed."""
+        yield from self._begin_gen()
+        while not self._found and not self._is_closed:
+            yield from self._feed.fill_gen()
+
+    def _next_gen(self) -> OpGen[T | None]:
+        """Wait for the next item and return it, or return None if the iterator is closed."""
+        yield from self._wait_gen()
+        return None if self._is_closed else self._take()
+
+
+class FeedIterator(FeedIteratorBase[T], Iterator[T]):
+    """A blocking iterator over a feed. Only one thread may use it at a time."""
+
+    def __next__(self) -> T:
+        if not self._found and not self._is_closed:
+            self._node.run(self._wait_gen())
+        if self._is_closed:
+            raise StopIteration
+        return self._take()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
+    """
+    An asynchronous iterator over a feed.
+
+    The call that creates the iterator cannot wait for the cluster. Instead, it sends a query for the starting point,
+    and this process's later writes are held back until the reply arrives.
+    """
+
+    def _begin_soon(self) -> None:
+        def begin_gen() -> OpGen[None]:
+            with suppress(CoordError):  # the first wait repeats the query and raises the error
+                yield from self._begin_gen(FOREVER_MS)
+
+        if not self._has_begun:
+            self._node.run_in_background(begin_gen())
+
+    async def __anext__(self) -> T:
+        if self._found and not self._is_closed:
+            return self._take()
+        found = await self._node.arun(self._next_gen())
+        if found is None:
+            raise StopAsyncIteration
+        return found
+
+    async def __aenter__(self) -> Self:
+        await self._node.arun(self._begin_gen())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,544 @@
+"""
+The settings of members and clients, which are validated individually and against each other on creation.
+
+Times in this module are whole milliseconds, whereas the public constructors take seconds, as the standard library does.
+Every `ConfigError` names the setting and explains how to fix it.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from typing import TypeVar, cast
+
+from coordlib.errors import ConfigError
+from coordlib.sharding import directory_of, endpoint_of, group_of
+from coordlib.system.ownership import private_directory
+
+__all__ = [
+    "ClientSettings",
+    "EtcdAddress",
+    "MemberSettings",
+    "Timing",
+    "Tuning",
+]
+
+T = TypeVar("T")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
+_ENDPOINT = re.compile(r"(tcp://(\[[0-9A-Fa-f:.]+\]|[^:/\s\[\]]+):(\d{1,5})|ipc://.+|memory://.+)\Z")
+_SERVER = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
+_ETCD_URL = (
+    r"etcd(?P<tls>s?)://((?P<user>[^:@/?]+)(:(?P<password>[^@/?]*))?@)?"
+    rf"(?P<servers>{_SERVER}(, ?{_SERVER})*)(?P<path>/[^@?:,\s]*)?(\?(?P<options>[^@]*))?"
+)
+_ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
+MEMBERS_MAX = 15
+
+
+def plain_name(name: T) -> T:
+    """
+    Convert an instance of a `str` subclass to a plain `str`, and return any other value unchanged.
+
+    This is needed for enums, because formatting an enum member may produce something other than its value.
+    """
+    return cast(T, str.__str__(name)) if isinstance(name, str) else name
+
+
+def check_name(value: object, setting: str) -> str:
+    if not isinstance(value, str) or not _NAME.match(value):
+        raise ConfigError(
+            f"{setting} must be 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit; "
+            f"got {value!r}"
+        )
+    return plain_name(value)
+
+
+def check_endpoint(value: object, setting: str) -> str:
+    match = _ENDPOINT.match(value) if isinstance(value, str) else None
+    if match is None or (match.group(3) and int(match.group(3)) > 65535):
+        raise ConfigError(f"{setting} must look like tcp://10.0.0.1:7400; got {value!r}")
+    return str(value)
+
+
+def host_of(endpoint: str) -> str:
+    """Return the host name or IP address in a TCP endpoint, or "" for any other endpoint."""
+    scheme, _, address = endpoint.partition("://")
+    return address.rpartition(":")[0].strip("[]") if scheme == "tcp" else ""
+
+
+def is_loopback(host: str) -> bool:
+    """Return True if `host` is "localhost" or a loopback address. Other host names are not resolved."""
+    return re.fullmatch(r"localhost|::1|127(\.\d+){3}", host) is not None
+
+
+def check_secrets(value: object) -> tuple[str, ...]:
+    """
+    Convert a secret, or a list of secrets with the newest first, to a tuple of strings.
+
+    The content of the secrets is validated later, by `ClusterKeys`.
+    """
+    secrets = (value,) if isinstance(value, str | bytes) else value
+    if not isinstance(secrets, Sequence) or not secrets:
+        raise ConfigError(
+            "secret is missing: create one with `coordlib keys new` and use the same one on every member "
+            "(for example in COORDLIB_SECRET)"
+        )
+    texts = tuple(s.decode("utf-8", "surrogateescape") if isinstance(s, bytes) else s for s in secrets)
+    if not all(isinstance(s, str) and s for s in texts):
+        raise ConfigError("secret must be a non-empty string, or a list of them with the newest first")
+    if len(texts) > 4:
+        raise ConfigError("secret takes at most 4 entries: the new one and those still in use")
+    return texts
+
+
+def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_400_000) -> int:
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise ConfigError(f"{setting} must be a number of seconds; got {seconds!r}")
+    value = round(seconds * 1000) if seconds == seconds and abs(seconds) < 1e9 else -1
+    if not low <= value <= high:
+        raise ConfigError(
+            f"{setting} must be between {low / 1000:g} and {high / 1000:g} seconds; got {seconds!r}"
+        )
+    return value
+
+
+def drift_percent(bound: object) -> int:
+    """Validate the `drift_bound` setting, and convert it to a whole percentage, rounding up."""
+    if isinstance(bound, bool) or not isinstance(bound, int | float) or not 0 <= bound <= 0.2:
+        raise ConfigError(f"drift_bound must be between 0 and 0.2; got {bound!r}")
+    return math.ceil(round(bound * 100, 6))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timing:
+    """
+    The timeouts and intervals of a cluster. All members should use the same values.
+
+    The defaults suit a single data centre, where a failed leader is replaced in less than a second.
+    """
+
+    heartbeat_ms: int = 50
+    election_ms_min: int = 300
+    election_ms_max: int = 600
+    session_ttl_ms: int = 10_000
+    drift_percent: int = 1
+    request_timeout_ms: int = 10_000
+    start_timeout_ms: int = 30_000
+
+    def __post_init__(self) -> None:
+        if self.heartbeat_ms < 5:
+            raise ConfigError(f"heartbeat of {self.heartbeat_ms} ms: use at least 0.005 seconds")
+        if self.election_ms_min < 4 * self.heartbeat_ms:
+            raise ConfigError(
+                f"election_timeout starts at {self.election_ms_min} ms, but a heartbeat every {self.heartbeat_ms} ms "
+                f"needs at least {4 * self.heartbeat_ms} ms, or one late heartbeat costs the leadership: "
+                "raise election_timeout or lower heartbeat"
+            )
+        if self.election_ms_max < self.election_ms_min * 3 // 2:
+            raise ConfigError(
+                f"election_timeout ({self.election_ms_min}, {self.election_ms_max}) ms leaves too little "
+                "room for randomisation: the upper bound must be at least 1.5 times the lower, or "
+                "elections will repeatedly end in a split vote"
+            )
+        if self.session_ttl_ms < 2 * self.election_ms_max:
+            raise ConfigError(
+                f"session_ttl of {self.session_ttl_ms} ms would expire during one election ({self.election_ms_max} ms): "
+                f"use at least {2 * self.election_ms_max / 1000:g} seconds"
+            )
+        if not 0 <= self.drift_percent <= 20:
+            raise ConfigError(f"drift_bound must be between 0 and 0.2; got {self.drift_percent / 100}")
+
+    @property
+    def keep_alive_ms(self) -> int:
+        return self.session_ttl_ms // 4
+
+    @classmethod
+    def from_seconds(
+        cls,
+        *,
+        heartbeat: float,
+        election_timeout: tuple[float, float],
+        session_ttl: float,
+        drift_bound: float,
+        request_timeout: float,
+        start_timeout: float,
+    ) -> Timing:
+        try:
+            low, high = election_timeout
+        except (TypeError, ValueError):
+            raise ConfigError(
+                f"election_timeout must be a pair (lowest, highest) in seconds; got {election_timeout!r}"
+            ) from None
+        return cls(
+            heartbeat_ms=milliseconds(heartbeat, "heartbeat"),
+            election_ms_min=milliseconds(low, "election_timeout"),
+            election_ms_max=milliseconds(high, "election_timeout"),
+            session_ttl_ms=milliseconds(session_ttl, "session_ttl"),
+            drift_percent=drift_percent(drift_bound),
+            request_timeout_ms=milliseconds(request_timeout, "request_timeout"),
+            start_timeout_ms=milliseconds(start_timeout, "start_timeout"),
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tuning:
+    """
+    Settings that may differ between nodes: the leadership priority, and the sizes of queues, batches and snapshots.
+
+    The default sizes suit all applications. Tests use small values in order to reach each limit.
+    """
+
+    priority: int = 1
+    """The member with the highest priority leads. A member with priority 0 leads only while no other member can."""
+
+    requests_pending_max: int = 8192
+    """The maximum number of unanswered requests from this process's application. Further requests raise `Overloaded`."""
+    requests_unanswered_max: int = 1000
+    """The maximum number of commands in flight from this process. Further ones wait. Must be below `Limits.replies_max`."""
+    queries_unanswered_max: int = 128
+    """The maximum number of queries in flight from this process to the leader. Further ones wait."""
+    slice_size_bytes: int = 2 << 20
+    """How many bytes of frames, commands and replies a member handles before it returns to its sockets and timers."""
+    queued_size_bytes_max: int = 32 << 20
+    """The limit on each kind of waiting work on a member, of which one client may use half. Further work is refused."""
+    unconfirmed_size_bytes_max: int = 64 << 20
+    """The maximum total size of a member's replies that clients have not confirmed. Further queries wait."""
+    unapplied_size_bytes_max: int = 2 << 20
+    """Once the leader's unapplied commands reach this total size, all but the smallest commands have to wait."""
+    calls_pending_max: int = 8192
+    """The limit on unanswered service calls, for each of sent, forwarded and received. Further calls raise `Overloaded`."""
+    clients_max: int = 20_000
+    """The maximum number of clients attached to a member. Beyond it, the oldest client is detached and has to reattach."""
+    requests_held_max: int = 20_000
+    """The limit on requests queued until a new leader is ready, and on reads being confirmed. Further ones are refused."""
+    lock_waits_max: int = 100_000
+    """The maximum number of lock requests waiting on the leader. Further requests raise `Overloaded`."""
+    local_waits_max: int = 100_000
+    """The maximum number of client watches waiting on a member for changes. Further watches raise `Overloaded`."""
+    expire_batch_max: int = 256
+    """The maximum number of sessions that one log entry expires. The rest are expired by the next entry."""
+    replies_max: int = 1000
+    """The maximum number of replies in one message. The rest go into the next message."""
+    apply_max: int = 1000
+    """The maximum number of entries that the node applies before it checks for input again."""
+    apply_batch: int = 64
+    """The number of entries that a follower without watches collects before applying them. It waits at most 100 ms."""
+
+    scan_items_max: int = 4096
+    """The maximum number of items in one page of a map scan."""
+    scans_max: int = 64
+    """The maximum number of past views of maps that the leader keeps for callers that read them page by page."""
+
+    eventual_size_bytes_max: int = 256 << 20
+    """The size limit for all eventual maps in this process, including remembered deletions. Beyond it, writes are refused."""
+    eventual_memory_ms: int = 3 * 24 * 3600 * 1000
+    """How long eventual maps remember deletions. A member that was disconnected for longer reloads them from the others."""
+
+    etcd_events_limit: int = 64 << 20
+    """The maximum total size in bytes of the retained events, if the log is in etcd. Further appends are refused."""
+
+    snapshot_entries: int = 20_000
+    """The number of log entries between snapshots. It grows in proportion to the state once that exceeds 8 MiB."""
+    snapshot_log_size_bytes: int = 8 * 1024 * 1024
+    """The log size that also triggers a snapshot. It grows with the state in the same way."""
+    entries_retained: int = 2_000
+    """
+    The number of log entries kept after a snapshot, for followers that are slightly behind.
+
+    Their total size is limited to 16 MiB, or half the size of the snapshot. That limit is four times as high while a
+    follower is receiving a snapshot.
+    """
+    chunk_size_bytes: int = 256 * 1024
+    """The size of the chunks in which snapshots are written and sent."""
+
+    append_entries_max: int = 1024
+    """The maximum number of entries in one AppendEntries message. The rest go into the next message."""
+    spare_batch_ms: int = 50
+    """How long entries are batched for a follower that is not needed for commits. With 0, they are sent immediately."""
+    probe_size_bytes_max: int = 1 << 16
+    """The maximum size of the entries in an AppendEntries message to a follower whose log position is not known yet."""
+    inflight_messages_max: int = 64
+    """The maximum number of unanswered AppendEntries messages per follower. At the limit, the leader waits for a reply."""
+    uncommitted_size_bytes_max: int = 32 << 20
+    """The maximum total size of uncommitted entries. Further commands raise `Overloaded`."""
+    committed_entries_max: int = 4096
+    """The maximum number of committed entries that the consensus layer hands over at a time."""
+
+    def __post_init__(self) -> None:
+        if type(self.priority) is not int or not 0 <= self.priority <= 100:
+            raise ConfigError(f"priority must be a whole number from 0 to 100; got {self.priority!r}")
+        if type(self.etcd_events_limit) is not int or not 0 < self.etcd_events_limit <= 1 << 30:
+            raise ConfigError(
+                f"etcd_events_limit must be a number of bytes from 1 to {1 << 30}; got {self.etcd_events_limit!r}"
+            )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EtcdAddress:
+    """The parsed form of the etcd URL in the `log` setting. Its `str` and `repr` omit the password."""
+
+    servers: tuple[tuple[str, int], ...]
+    prefix: bytes
+    """The prefix of all keys. It consists of the URL's path (by default /coordlib), the cluster name and a slash."""
+    has_tls: bool = False
+    user: str = ""
+    password: str = field(default="", repr=False)
+    password_file: str = ""
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+
+    @classmethod
+    def parse(cls, url: object, cluster: str) -> EtcdAddress:
+        """
+        Parse an etcd URL for the cluster named `cluster`.
+
+        Raises:
+            ConfigError: The URL is malformed. The message does not quote it, because it may contain a password.
+        """
+        from urllib.parse import unquote  # only members with a log in etcd need it
+
+        match = re.fullmatch(_ETCD_URL, url) if isinstance(url, str) else None
+        if match is None:
+            raise ConfigError(
+                "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or etcds://user:password@host/path?ca_file=ca.pem. "
+                "In a password, write @ / ? % as %40 %2F %3F %25"
+            )
+        servers = [
+            (host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, match["servers"])
+        ]
+        if not all(0 < port < 65536 for _, port in servers):
+            raise ConfigError("log: a port must be between 1 and 65535")
+        options = [option.partition("=") for option in (match["options"] or "").split("&") if option]
+        if not all(name in _ETCD_FILES and path for name, _, path in options):
+            raise ConfigError(f"log: the options are {', '.join(_ETCD_FILES)}, and each needs a path")
+        files = {name: unquote(path) for name, _, path in options}
+        user, password = unquote(match["user"] or ""), unquote(match["password"] or "")
+        if files.keys() - {"password_file"} and not match["tls"]:
+            raise ConfigError("log names certificates, but etcd:// has no TLS: write etcds://")
+        if "key_file" in files and "cert_file" not in files:
+            raise ConfigError("log has a key_file: give its cert_file, too")
+        if bool(user) != bool(password) + ("password_file" in files):
+            raise ConfigError("log: give a user together with either a password or a password_file")
+        path = unquote(match["path"] or "").rstrip("/") or "/coordlib"
+        return cls(
+            servers=tuple(servers),
+            prefix=f"{path}/{cluster}/".encode(),
+            has_tls=bool(match["tls"]),
+            user=user,
+            password=password,
+            **files,
+        )
+
+    @property
+    def names(self) -> list[str]:
+        """The addresses of the etcd servers, as "host:port" strings."""
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.servers]
+
+    def __str__(self) -> str:
+        path = self.prefix.decode().rsplit("/", 2)[0]
+        return f"etcd{'s' * self.has_tls}://{','.join(self.names)}{path}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberSettings:
+    """The configuration of one member, including its name, its data directory and the endpoints of all members."""
+
+    cluster: str
+    node: str
+    members: Mapping[str, str]
+    secrets: tuple[str, ...] = field(repr=False)
+    data_dir: str | None
+    bind: str | None = None
+    transport: str = "zmq"
+    bootstrap: bool = False
+    reads: str = "lease"
+    timing: Timing = field(default_factory=Timing)
+    tuning: Tuning = field(default_factory=Tuning)
+    segment_size_bytes: int = 16 * 1024 * 1024
+    group: int = 0  # Raft group number, on the wire and on disk; see `sharding.group_of`
+    log: str = field(default="", repr=False)  # an `EtcdAddress` URL, or "" if the members keep the log
+    is_restart: bool = False  # it has run before, so it must rejoin its cluster, not form a new one
+    runtime_dir: str = ""  # see `with_directory`
+
+    def __post_init__(self) -> None:
+        check_name(self.cluster, "cluster")
+        if self.bind is not None:
+            check_endpoint(self.bind, "bind")
+        if self.reads not in ("quorum", "lease"):
+            raise ConfigError(f"reads must be 'quorum' or 'lease'; got {self.reads!r}")
+        if self.log != "":
+            self._check_for_etcd()
+            return
+        check_name(self.node, "node")
+        if not isinstance(self.members, Mapping) or not self.members:
+            raise ConfigError(
+                "members must be a mapping of every member's name to its endpoint, including this node"
+            )
+        if len(self.members) > MEMBERS_MAX:
+            raise ConfigError(
+                f"{len(self.members)} members: a cluster has at most {MEMBERS_MAX}; attach the others with connect()"
+            )
+        by_endpoint: dict[str, str] = {}
+        for name, endpoint in self.members.items():
+            check_name(name, "a member's name")
+            check_endpoint(endpoint, f"the endpoint of member {name!r}")
+            other = by_endpoint.setdefault(endpoint, name)
+            if other != name:
+                raise ConfigError(
+                    f"members {other!r} and {name!r} have the same endpoint {endpoint}: each needs its own"
+                )
+        if self.node not in self.members:
+            raise ConfigError(
+                f"node {self.node!r} is not among the members ({', '.join(sorted(self.members))}): add "
+                "it, or attach without a vote by using coordlib.connect(...)"
+            )
+        if self.data_dir is None and len(self.members) > 1:
+            raise ConfigError(
+                "data_dir is missing: a member keeps its vote and its log there, and would lose "
+                "acknowledged writes without it. Give it a directory of its own on a local disk"
+            )
+        if self.data_dir is not None and (not isinstance(self.data_dir, str) or not self.data_dir):
+            raise ConfigError(f"data_dir must be a path; got {self.data_dir!r}")
+
+    def _check_for_etcd(self) -> None:
+        """
+        Validate the settings of a member whose log is in etcd.
+
+        `node` and `members` may be empty, in which case they are filled in when the member starts.
+        """
+        EtcdAddress.parse(self.log, self.cluster)
+        if self.data_dir is not None or self.bootstrap:
+            raise ConfigError(
+                "a member with its log in etcd has neither data_dir nor bootstrap: remove them. If the "
+                "directory contains a cluster, transfer it to etcd with `coordlib move` first"
+            )
+        if self.node != "":
+            check_name(self.node, "node")
+        if not isinstance(self.members, Mapping) or (self.members and self.node not in self.members):
+            raise ConfigError(
+                "with the log in etcd, members only sets the endpoint of this member: give {node: "
+                "endpoint}, or leave it out"
+            )
+        if self.members:
+            check_endpoint(self.endpoint, f"the endpoint of member {self.node!r}")
+
+    @property
+    def endpoint(self) -> str:
+        """This member's endpoint. If the log is in etcd and no endpoint was configured, the port is 0 until start-up."""
+        return self.members.get(self.node, "tcp://0.0.0.0:0")
+
+    @property
+    def directory(self) -> str | None:
+        """
+        The directory through which the processes on this host share the member, or None if only one process can use it.
+
+        If the log is in etcd, this is a private temporary directory whose name is derived from the member's identity.
+        """
+        return (self.runtime_dir or self._find_runtime_dir(create=False)) if self.log else self.data_dir
+
+    def with_directory(self) -> MemberSettings:
+        """
+        Return these settings with the member's runtime directory filled in, creating the directory if necessary.
+
+        Only a member whose log is in etcd needs this temporary directory. Other settings are returned unchanged.
+        """
+        return replace(self, runtime_dir=self._find_runtime_dir(create=True)) if self.log else self
+
+    def _find_runtime_dir(self, *, create: bool) -> str:
+        address = EtcdAddress.parse(self.log, self.cluster)
+        member = repr((sorted(address.servers), address.prefix, self.node or self.bind)).encode()
+        name = f"coordlib-{os.geteuid()}-{sha256(member).hexdigest()[:16]}"
+        stem = os.path.join(os.path.abspath(os.environ.get("TMPDIR") or "/tmp"), name)
+        return private_directory(stem, create=create)
+
+    @property
+    def local_socket(self) -> str | None:
+        return f"ipc://{self.directory}/socket" if self.directory and self.transport == "zmq" else None
+
+    @property
+    def local_endpoint(self) -> str:
+        """The endpoint at which processes on this host reach the member."""
+        return self.local_socket or self.endpoint
+
+    def for_shard(self, index: int, count: int) -> MemberSettings:
+        """
+        Return the settings for this member's replica of shard `index` out of `count`.
+
+        Raises:
+            ConfigError: The shard's port is out of range, or is used by another member.
+        """
+        members = {name: endpoint_of(endpoint, index) for name, endpoint in self.members.items()}
+        for name, endpoint in members.items():
+            check_endpoint(endpoint, f"the endpoint of shard {index} of member {name!r}")
+            if index and endpoint in self.members.values():
+                raise ConfigError(
+                    f"with shards={count} each member listens on {count} ports in a row, so member "
+                    f"{name!r} also needs {endpoint}, which another member uses. Choose ports that are at "
+                    f"least {count} apart"
+                )
+        return replace(
+            self,
+            members=members,
+            bind=self.bind and endpoint_of(self.bind, index),
+            data_dir=self.data_dir and directory_of(self.data_dir, index, count),
+            group=group_of(index, count),
+        )
+
+    def for_client(self, name: str = "") -> ClientSettings:
+        """Return the settings for a client that runs on the same host as this member."""
+        others = [endpoint for member, endpoint in self.members.items() if member != self.node]
+        if not others and self.members:
+            others = [self.endpoint]
+        return ClientSettings(
+            cluster=self.cluster,
+            # During a secret rotation, the local socket accepts only the newest secret. The other members, and this
+            # member's network port, accept both.
+            endpoints=tuple(dict.fromkeys((self.local_endpoint, *others))),
+            secrets=self.secrets,
+            transport=self.transport,
+            name=name,
+            timing=self.timing,
+            tuning=self.tuning,
+            group=self.group,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClientSettings:
+    """
+    The configuration of a client, which is a node that neither votes nor stores the log.
+
+    A client needs the endpoint of at least one member, and discovers the other members from there.
+    """
+
+    cluster: str
+    endpoints: tuple[str, ...]
+    secrets: tuple[str, ...] = field(repr=False)
+    transport: str = "zmq"
+    name: str = ""
+    timing: Timing = field(default_factory=Timing)
+    tuning: Tuning = field(default_factory=Tuning)
+    group: int | None = None  # None means the group of shard 0, as reported by the members
+
+    def __post_init__(self) -> None:
+        check_name(self.cluster, "cluster")
+        if not self.endpoints:
+            raise ConfigError(
+                "no endpoint to connect to: give the endpoint of at least one member, such as tcp://10.0.0.1:7400"
+            )
+        for endpoint in self.endpoints:
+            check_endpoint(endpoint, "the endpoint to connect to")
+
+    def for_shard(self, index: int, count: int) -> ClientSettings:
+        """
+        Return the settings for a client of shard `index` out of `count`.
+
+        `self.endpoints` must contain the members' base ports, not local sockets.
+        """
+        endpoints = tuple(endpoint_of(endpoint, index) for endpoint in self.endpoints)
+        return replace(self, endpoints=endpoints, group=group_of(index, count))

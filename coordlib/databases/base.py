@@ -1,0 +1,587 @@
+"""
+The parts that the database adapters share: resources, branches, idle connections and flows.
+
+A *flow* is code for a driver that has a blocking and an asynchronous flavour. It is a generator that yields whatever the
+driver's methods return, and `run` or `arun` runs it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import re
+import threading
+import time
+import warnings
+from asyncio import AbstractEventLoop
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from enum import Enum
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
+
+from coordlib.config.model import plain_name
+from coordlib.databases.connection_limit import ConnectionLimit, Release
+from coordlib.databases.watchdog import GRACE_SECONDS, connect_in_time, watchdog, watching
+from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
+from coordlib.operations.parallel import Stages
+from coordlib.operations.tasks import wait_in_loop
+from coordlib.system import fork
+from coordlib.txn.branches import BranchHeuristic, BranchUnknown, Finish, ResourceBusy, Vote
+from coordlib.txn.gtid import BranchName, resource_tag, text_of
+
+__all__ = [
+    "ANSWER_S",
+    "CONNECTIONS_MAX",
+    "CONNECT_S",
+    "BranchBase",
+    "Failures",
+    "Flow",
+    "IdleConnections",
+    "LoopBranch",
+    "Phase",
+    "PooledResource",
+    "ResourceBase",
+    "Rows",
+    "arun",
+    "check_configure",
+    "cleaning_up",
+    "error_of",
+    "missing_driver",
+    "run",
+    "sqlstate_of",
+    "stages_of",
+    "unwrap",
+]
+
+log = logging.getLogger("coordlib")
+
+CONNECTIONS_MAX: Final = 16
+"""The default limit on the connections that a resource lends to transactions at the same time."""
+
+_FINISHING_MAX: Final = 8
+"""The limit on the additional connections that finish or list prepared branches. That work never waits for a transaction."""
+
+CONNECT_S: Final = 5
+"""The timeout for connecting, unless the application has set its own."""
+
+ANSWER_S: Final = 5.0
+"""The timeout for work outside a transaction, such as listing or finishing prepared branches."""
+
+_LOOP_S: Final = 10.0
+"""How long past the transaction's timeout another thread waits for the event loop of an asynchronous branch."""
+
+T = TypeVar("T")
+C = TypeVar("C")
+B = TypeVar("B", bound="BranchBase[Any, Any]")
+R = TypeVar("R", bound="ResourceBase")
+E = TypeVar("E", bound=BaseException)
+
+Flow = Generator[Any, Any, T]
+"""A generator that yields whatever a driver's methods return: results if the driver blocks, and awaitables otherwise."""
+
+Rows = list[list[str]]
+"""The result of a query as text. NULL is the empty string."""
+
+
+# --- flows ------------------------------------------------------------------------------------------------
+
+
+def run(flow: Flow[T]) -> T:
+    """Run a generator of blocking database operations (a `Flow`) to completion, and return its result."""
+    value = None
+    while True:
+        try:
+            value = flow.send(value)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+
+def stages_of(flow: Flow[Any]) -> Stages:
+    """
+    Wrap a generator of blocking database operations so that it can be advanced one operation at a time.
+
+    This lets one thread interleave the work of several databases. The wrapper returns the result of `flow`.
+    """
+    value = None
+    while True:
+        try:
+            value = flow.send(value)
+        except StopIteration as stop:
+            return stop.value
+        yield
+
+
+async def arun(flow: Flow[T]) -> T:
+    """Run a generator of asynchronous database operations (a `Flow`), awaiting each one, and return its result."""
+    step: Callable[[], Any] = lambda: flow.send(None)  # noqa: E731
+    while True:
+        try:
+            awaitable: Awaitable[Any] = step()
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        try:
+            value = await awaitable
+        except BaseException as exc:  # the flow handles cancellation, too
+            step = lambda exc=exc: flow.throw(exc)  # type: ignore[misc]  # noqa: E731
+        else:
+            step = lambda value=value: flow.send(value)  # type: ignore[misc]  # noqa: E731
+
+
+# --- errors -----------------------------------------------------------------------------------------------
+
+
+def missing_driver(module: str, needs: str, extra: str) -> ImportError:
+    return ImportError(f"{module} needs {needs}, which is not installed: pip install 'coordlib[{extra}]'")
+
+
+def check_configure(name: str, configure: object) -> None:
+    """Raise `FlavourError` if `configure` is an `async def`, which would never be awaited."""
+    if inspect.iscoroutinefunction(configure):
+        raise FlavourError(f"configure of {name!r} is for blocking connections, and cannot be an `async def`")
+
+
+def error_of(kind: type[E], error: BaseException) -> E | None:
+    """Return the first exception of type `kind` among `error` and its chain of causes, or None if there is none."""
+    found: BaseException | None = error
+    while found is not None and not isinstance(found, kind):
+        found = found.__cause__
+    return found
+
+
+def sqlstate_of(error: BaseException) -> str:
+    """Return the SQLSTATE of an exception from psycopg, psycopg2 or asyncpg, or "" if it has none."""
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
+
+
+@contextmanager
+def cleaning_up(name: str) -> Iterator[None]:
+    """
+    Log and suppress any error while cleaning up after a branch in the resource `name`.
+
+    Raising the error would make the outcome look uncertain to the caller, although it is already known.
+    """
+    try:
+        yield
+    except Exception:
+        extra = {"event": "transaction.cleanup-failed"}
+        log.exception("a branch in %r has ended, but cleaning up after it failed", name, extra=extra)
+
+
+_SAVEPOINTS: Final = re.compile(
+    r"\s*(?P<verb>SAVEPOINT|ROLLBACK\s+(?:(?:WORK|TRANSACTION)\s+)?TO|RELEASE)\s+(?:SAVEPOINT\s+)?"
+    r"(?P<name>`[^`]+`|\"[^\"]+\"|\[[^\]]+\]|\w+)",
+    re.IGNORECASE,
+)
+
+
+class Failures:
+    """
+    A record of whether a transaction contains a failed statement, for databases that continue after such a failure.
+
+    A failure is cleared by rolling back to a savepoint that was set before it.
+    """
+
+    def __init__(self) -> None:
+        self.error: Exception | None = None
+        self._savepoints: list[str] = []
+        self._failed_at = 0  # number of savepoints when the statement failed
+
+    def note(self, error: Exception) -> None:
+        """Record that a statement failed with `error`. Only the first failure is kept."""
+        if self.error is None:
+            self.error, self._failed_at = error, len(self._savepoints)
+
+    def statement(self, sql: str) -> None:
+        """
+        Update the list of savepoints after the statement `sql` has succeeded.
+
+        Rolling back to a savepoint clears a failure that occurred after the savepoint was set.
+        """
+        found = _SAVEPOINTS.match(sql)
+        if found is None:
+            return
+        verb, name = found["verb"].upper(), found["name"].strip('`"[]').lower()
+        if verb == "SAVEPOINT":
+            self._savepoints.append(name)
+        elif name in self._savepoints:
+            # The statement affects the newest savepoint with this name, and all later savepoints.
+            position = len(self._savepoints) - 1 - self._savepoints[::-1].index(name)
+            del self._savepoints[position + (verb != "RELEASE") :]
+            if verb != "RELEASE" and self.error is not None and self._failed_at > position:
+                self.error = None
+
+    def problem(self) -> str | None:
+        """Return the reason why the transaction must not commit, or None."""
+        if self.error is None:
+            return None
+        return (
+            f"a statement failed in it ({self.error}), and the application continued. To ignore an error, run the statement "
+            "in a savepoint and roll back to it"
+        )
+
+
+# --- resources and branches -------------------------------------------------------------------------------
+
+
+def unwrap(connection: C) -> C:
+    """Return the driver's own connection, without the proxies that tracing libraries put around it."""
+    while (inner := getattr(connection, "__wrapped__", None)) is not None:
+        connection = inner
+    return connection
+
+
+class ResourceBase:
+    """The base class of database resources. It holds the resource's name and the cluster that it is registered with."""
+
+    def __init__(self, name: str) -> None:
+        if not name:
+            raise UsageError("a resource needs a name: the same on every node that reaches the same database")
+        self._name = name = plain_name(name)
+        self._tag = resource_tag(name)
+        self._cluster: bytes | None = None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name!r}>"
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Deprecated: `AsyncCluster.resource` was a coroutine in version 0.1."""
+        warnings.warn(
+            "AsyncCluster.resource() is no longer a coroutine: remove `await`",
+            DeprecationWarning,
+            stacklevel=2,
+        )
+        yield from ()
+        return self
+
+    @property
+    def name(self) -> str:
+        return self._name
+
+    @property
+    def tag(self) -> bytes:
+        return self._tag
+
+    @property
+    def cluster(self) -> bytes:
+        if self._cluster is None:
+            raise UsageError(f"resource {self._name!r} is not open: register it with the cluster first")
+        return self._cluster
+
+    def open(self, cluster: bytes) -> None:
+        """
+        Associate the resource with a cluster. `cluster` is the tag returned by `gtid.cluster_tag`.
+
+        This does not connect, so that an application can start while its database is down. The server's settings are
+        checked on first use, which raises `ConfigError` if one of them is wrong.
+        """
+        self._cluster = cluster
+
+    def is_mine(self, bqual: bytes) -> bool:
+        """Return True if the branch named `bqual` belongs to this resource."""
+        name = BranchName.unpack(bqual)
+        return name is not None and name.resource_tag == self._tag
+
+    def check_bqual(self, bqual: bytes) -> bytes:
+        invariant(self.is_mine(bqual), "the bqual %s is not of resource %r", bqual.hex(), self._name)
+        return bqual
+
+
+class Phase(Enum):
+    """The stages in the life cycle of a database branch."""
+
+    ACTIVE = "active"
+    PREPARING = "preparing"  # PREPARE was sent, but its answer has not been read
+    PREPARED = "prepared"
+    ENDED = "ended"
+
+
+class BranchBase(Generic[R, C]):
+    """
+    The base class of transaction branches that run on a single database connection.
+
+    Attributes:
+        connection: The connection for the application's statements.
+    """
+
+    OPTIONS: ClassVar[tuple[str, ...]] = ()
+    """The connection attributes that the application may change. They are reset before a pooled connection is reused."""
+
+    def __init__(
+        self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> None:
+        self.resource = resource
+        self.connection = connection
+        self.gtid = gtid
+        self.bqual = bqual
+        self.phase = Phase.ACTIVE
+        self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
+        self._watched = 0  # the id of the branch's watchdog timer
+        self._release_permit: Release = lambda: None
+        self._options = {
+            name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)
+        }
+
+    def __repr__(self) -> str:
+        return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}, {self.phase.value}>"
+
+    def hold_permit(self, release: Release) -> None:
+        """Keep a permit of the resource's `ConnectionLimit` until the branch has ended."""
+        self._release_permit = release
+
+    def _remaining_ms(self) -> int:
+        """
+        Return the number of milliseconds until the transaction times out.
+
+        The result is at least 1, because databases treat a timeout of 0 as unlimited.
+        """
+        return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
+
+    def _watch_socket(self, descriptor: int) -> None:
+        self._watched = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
+
+    def _unwatch(self) -> None:
+        watchdog.get().unwatch(self._watched)
+
+    def _restore_options(self) -> None:
+        for name, value in self._options.items():
+            setattr(self.connection, name, value)
+
+    def _release(self) -> None:
+        """Make the connection ready for its next user."""
+        raise NotImplementedError
+
+    def _end(self) -> None:
+        self.phase = Phase.ENDED
+        with cleaning_up(self.resource.name):
+            self._release()
+        self._release_permit()
+
+    def _end_as(self, finish: Finish, commit: bool) -> None:
+        """
+        Mark the branch as ended after the second phase of the commit, and release its connection.
+
+        Raise `BranchHeuristic` if the actual result, `finish`, contradicts the decision `commit` or is unknown.
+        """
+        # If the answer to PREPARE was lost, a branch that has left no trace was simply never prepared.
+        was_never_prepared = self.phase is Phase.PREPARING and finish is Finish.HAZARD
+        self._end()
+        if finish not in (Finish.DONE, Finish.ALREADY) and not was_never_prepared:
+            outcome = "commit" if commit else "rollback"
+            raise BranchHeuristic(finish, f"{self!r}: the decision is {outcome}, found {finish.value}")
+
+    def _unknown(self, reason: str) -> BranchUnknown:
+        return BranchUnknown(f"COMMIT in {self.resource.name!r} may or may not have taken effect: {reason}")
+
+
+class LoopBranch:
+    """
+    A mixin that adds blocking methods to a branch whose connection belongs to an event loop.
+
+    Other threads call these methods, for example to finish a service's branches, and wait while the event loop does the
+    work. If the loop has stopped, recovery finishes the branch instead.
+    """
+
+    _loop: AbstractEventLoop
+    _remaining_s: Callable[[], float]
+
+    def has_snapshot(self) -> bool:
+        return bool(self._wait("ahas_snapshot"))
+
+    def prepare(self) -> Vote:
+        return Vote(self._wait("aprepare"))
+
+    def commit_one_phase(self) -> None:
+        self._wait("acommit_one_phase")
+
+    def commit(self) -> None:
+        self._wait("acommit")
+
+    def rollback(self) -> None:
+        self._wait("arollback")
+
+    def _wait(self, method: str) -> object:
+        if asyncio._get_running_loop() is not None:
+            raise FlavourError(f"the connection of {self!r} is asynchronous: await {method}()")
+        # The wait needs a limit, because a loop may stop running without being closed.
+        return wait_in_loop(getattr(self, method)(), self._loop, self._remaining_s() + _LOOP_S)
+
+
+class IdleConnections(Generic[C]):
+    """
+    A thread-safe, last-in-first-out pool that keeps up to `idle_max` idle connections, closing the oldest first.
+
+    The pool is empty in a forked child, because a connection belongs to the process that opened it. An asynchronous
+    connection is reserved for its own event loop until that loop is closed.
+    """
+
+    def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
+        self._idle_max = idle_max
+        self._close: Final = close
+        self._pool: fork.PerProcess[tuple[threading.RLock, list[tuple[AbstractEventLoop | None, C]]]] = (
+            fork.PerProcess(lambda: (threading.RLock(), []))
+        )
+
+    def take(self, loop: AbstractEventLoop | None = None) -> C | None:
+        lock, idle = self._pool.get()
+        with lock:
+            for entry in reversed(idle):
+                if entry[0] is loop or (entry[0] is not None and entry[0].is_closed()):
+                    idle.remove(entry)
+                    return entry[1]
+        return None
+
+    def give(self, connection: C, loop: AbstractEventLoop | None = None) -> None:
+        lock, idle = self._pool.get()
+        with lock:
+            idle.append((loop, connection))
+        self._close_oldest(self._idle_max)
+
+    def clear(self) -> None:
+        self._close_oldest(0)
+
+    def _close_oldest(self, kept_count: int) -> None:
+        lock, idle = self._pool.get()
+        with lock:
+            surplus = idle[: -kept_count or None]
+            del idle[: len(surplus)]
+        for _, oldest in surplus:
+            self._close(oldest)
+
+
+class PooledResource(ResourceBase, Generic[C, B]):
+    """
+    The base class of resources that connect to a database server and keep their own pool of idle connections.
+
+    A transaction waits while `connections_max` others have a connection. Finishing and recovery have a separate limit,
+    because those transactions may be waiting for the rows of a prepared branch.
+
+    Args:
+        lost: The exception class that the driver raises when a connection is lost or cannot be opened.
+    """
+
+    def __init__(self, name: str, lost: type[Exception], idle_max: int, connections_max: int) -> None:
+        super().__init__(name)
+        if type(connections_max) is not int or connections_max < 1:
+            raise ConfigError(f"connections_max must be a whole number, at least 1; got {connections_max!r}")
+        exhausted = (
+            f"the transaction timed out while all {connections_max} connections to {name!r} were in use. Increase "
+            "connections_max, run fewer transactions at once, or check that they all enlist their databases in the same order"
+        )
+        overloaded = (
+            f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
+        )
+        self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))
+        self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, overloaded))
+        self._lost = lost
+        self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
+
+    def _connect(self) -> C:
+        raise NotImplementedError
+
+    def _close(self, connection: C) -> None:
+        raise NotImplementedError
+
+    def fileno(self, connection: C) -> int:
+        raise NotImplementedError
+
+    def _begin_on(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """Begin a branch that returns the connection to `_idle` when it ends."""
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Close the idle connections. Connections that are in use by a branch stay open."""
+        self._idle.clear()
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """
+        Begin a branch on one of the resource's own connections.
+
+        Args:
+            remaining_s: Returns the number of seconds until the transaction's timeout.
+
+        Raises:
+            ConfigError: A setting of the server is wrong. The message names it.
+            WaitTimeout: All connections were in use until the transaction's timeout.
+            Exception: The driver's error if the server cannot be reached.
+        """
+        self.check_bqual(bqual)
+        release = self._branch_limit.get().acquire(remaining_s())
+        try:
+            branch = self._attempt(lambda each: self._begin_on(each, gtid, bqual, remaining_s), remaining_s)
+        except BaseException:
+            release()
+            raise
+        branch.hold_permit(release)
+        return branch
+
+    def _with_connection(self, work: Callable[[C], T]) -> T:
+        """
+        Call `work` with a pooled connection, and return its result.
+
+        If the server does not answer within `ANSWER_S` seconds, the driver raises its error for a lost connection.
+        """
+
+        def watched(connection: C) -> T:
+            with watching(self.fileno(connection), ANSWER_S):
+                result = work(connection)
+            self._idle.give(connection)
+            return result
+
+        deadline = time.monotonic() + ANSWER_S
+        release = self._finishing_limit.get().acquire(ANSWER_S)
+        try:
+            return self._attempt(watched, lambda: deadline - time.monotonic())
+        finally:
+            release()
+
+    def _attempt(self, use: Callable[[C], T], remaining_s: Callable[[], float]) -> T:
+        """
+        Call `use` with an idle connection, or with a new connection if none is idle.
+
+        If the idle connection turns out to be broken and there is time left, retry once with a new connection.
+        """
+        if (idle := self._idle.take()) is not None:
+            try:
+                return self._use(idle, use)
+            except self._lost:
+                # The others are older, so they are probably broken too. Trying each one could take a long time.
+                self._idle.clear()
+                if remaining_s() <= 0:
+                    raise
+            except UsageError:
+                pass  # the application used the connection after its transaction had ended
+        with fork.connecting():
+            connection = self._connect()
+        return self._use(connection, use)
+
+    def _use(self, connection: C, use: Callable[[C], T]) -> T:
+        try:
+            return use(connection)
+        except ResourceBusy:
+            self._idle.give(connection)  # recovery may find many busy branches, and reconnecting is slow
+            raise
+        except BaseException:
+            self._close(connection)
+            raise
+
+    def _check_parameters(self, connect: object, parameters: Mapping[str, object]) -> None:
+        """Raise `UsageError` if `parameters` contains a connection parameter that would be ignored."""
+        if "autocommit" in parameters:
+            raise UsageError(
+                f"{self.name!r} does not take 'autocommit': the resource begins transactions itself"
+            )
+        if connect is not None and (ignored := ", ".join(sorted(parameters.keys() - {"connect_timeout"}))):
+            raise UsageError(
+                f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function"
+            )
+
+    def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:
+        """Call the application's `connect` function, enforcing `connect_timeout` in case it has no timeout of its own."""
+        seconds = parameters.get("connect_timeout", CONNECT_S)
+        try:
+            return connect_in_time(connect, self._close, seconds or None)
+        except TimeoutError as error:
+            raise self._lost(f"connecting to {self.name!r} timed out (connect_timeout={seconds})") from error

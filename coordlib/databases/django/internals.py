@@ -1,0 +1,375 @@
+"""Everything that depends on the internals of Django."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from coordlib.databases.base import missing_driver
+
+try:
+    from django import db
+except ImportError as exc:  # pragma: no cover - the test environment has it
+    raise missing_driver("coordlib.databases.django", "Django", "django") from exc
+from django.core.handlers.base import BaseHandler
+from django.core.handlers.exception import response_for_exception
+from django.db import transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.utils import ConnectionHandler
+from django.utils.connection import BaseConnectionHandler
+
+__all__ = [
+    "Connection",
+    "View",
+    "connect_driver",
+    "driver_of",
+    "replace_lookup",
+    "response_for_exception",
+    "wrap_views",
+]
+
+T = TypeVar("T")
+View = Callable[..., Any]
+ViewDecorator = Callable[[View, list[str]], View]
+Guard = Callable[["Connection", object], None]
+
+
+class _Transaction(NamedTuple):
+    """A snapshot of the attributes in which a Django connection keeps its transaction state."""
+
+    in_atomic_block: bool
+    atomic_blocks: list[Any]
+    savepoint_ids: list[str | None]
+    run_on_commit: list[Any]
+    commit_on_exit: bool = True
+    needs_rollback: bool = False
+    rollback_exc: Exception | None = None
+
+
+class Connection:
+    """
+    A wrapper around one of Django's connections that holds coordlib's state for it.
+
+    Attributes:
+        wrapper: Django's own object, as returned by `connections[alias]`.
+        owner: The branch that is using the connection, if any.
+        guard: Called before each of the application's statements, with its SQL or with None if that is not known.
+        is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
+        is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
+        has_changes: Whether that block may have done anything other than read.
+    """
+
+    def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
+        self.wrapper = wrapper
+        self.owner: object = None
+        self.guard: Guard | None = None
+        self.is_internal = self.is_in_view = self.has_changes = False
+        self._outer: _Transaction | None = None
+        wrapper.coordlib = self
+        # The application removes its own wrappers from the end of the list.
+        wrapper.execute_wrappers.insert(0, self._execute)
+        wrapper._prepare_cursor = partial(self._prepare_cursor, wrapper._prepare_cursor)
+
+    @classmethod
+    def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
+        return vars(wrapper).get("coordlib") or cls(wrapper)
+
+    @classmethod
+    def of_thread(cls, alias: str) -> Connection:
+        return cls.of(BaseConnectionHandler.__getitem__(db.connections, alias))
+
+    def _execute(self, execute: Callable[..., T], sql: object, *arguments: object) -> T:
+        if self.guard is not None and not self.is_internal:
+            self.guard(self, sql)
+        return execute(sql, *arguments)
+
+    def _prepare_cursor(self, wrap: Callable[[object], T], driver_cursor: object) -> T:
+        """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
+        # The guarded methods call those of a second wrapper, which avoids a reference cycle.
+        cursor, unguarded = wrap(driver_cursor), wrap(driver_cursor)
+        vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
+        for name in ("copy", "stream", "copy_expert", "copy_from", "copy_to"):
+            if hasattr(driver_cursor, name):
+                setattr(cursor, name, partial(self._call_guarded, getattr(unguarded, name)))
+        return cursor
+
+    def _call_procedure(self, cursor: Any, procname: str, *arguments: object, **options: object) -> Any:
+        if self.guard is not None:
+            self.guard(self, f"{procname}()")
+        return cursor.callproc(procname, *arguments, **options)
+
+    def _call_guarded(self, method: Callable[..., T], /, *arguments: object, **options: object) -> T:
+        if self.guard is not None:
+            self.guard(self, None)
+        return method(*arguments, **options)
+
+    @property
+    def driver_connection(self) -> Any:
+        """The driver's connection, or None if it is not open."""
+        return self.wrapper.connection
+
+    @property
+    def is_autocommit(self) -> bool:
+        """True if the connection is in autocommit mode. Unlike Django's `get_autocommit()`, this does not connect."""
+        return bool(
+            self.wrapper.settings_dict["AUTOCOMMIT"]
+            if self.wrapper.connection is None
+            else self.wrapper.autocommit
+        )
+
+    # -- atomic() blocks
+
+    @property
+    def is_in_test_case(self) -> bool:
+        return any(block._from_testcase for block in self.wrapper.atomic_blocks)
+
+    @property
+    def depth(self) -> int:
+        """The number of open `atomic()` blocks, not counting those of `TestCase`."""
+        return sum(not block._from_testcase for block in self.wrapper.atomic_blocks)
+
+    @property
+    def needs_rollback(self) -> bool:
+        return bool(self.wrapper.needs_rollback)
+
+    @property
+    def rollback_cause(self) -> Exception | None:
+        cause: Exception | None = self.wrapper.rollback_exc
+        return cause
+
+    @property
+    def has_hooks(self) -> bool:
+        return bool(self.wrapper.run_on_commit)
+
+    def take_hooks(self) -> list[Callable[[], object]]:
+        """
+        Remove and return the pending `on_commit` hooks.
+
+        Django has already discarded any hooks that were registered in a savepoint that was rolled back.
+        """
+        hooks, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
+        return [hook for _, hook, _ in hooks]
+
+    def enter_block(self, before_use: Callable[[], None]) -> None:
+        """
+        Make Django behave as if a new outermost `atomic()` block had begun, without connecting to the database.
+
+        Django then turns inner blocks into savepoints, refuses commits, and collects `on_commit` hooks. `before_use` is
+        called whenever Django needs the connection to be open.
+        """
+        wrapper = self.wrapper
+
+        def ensure_connection() -> None:
+            if not self.is_internal:
+                before_use()
+            type(wrapper).ensure_connection(wrapper)
+
+        self._outer = self._swap(_Transaction(True, [transaction.atomic(wrapper.alias)], [], []))
+        wrapper.ensure_connection = ensure_connection
+        wrapper.inc_thread_sharing()
+
+    def leave_block(self) -> None:
+        """Undo `enter_block`. An enclosing block continues, unless the connection was discarded."""
+        wrapper = self.wrapper
+        assert self._outer is not None
+        self._swap(self._outer)
+        if wrapper.in_atomic_block and wrapper.connection is None:
+            wrapper.closed_in_transaction = wrapper.needs_rollback = True
+        del wrapper.ensure_connection
+        wrapper.dec_thread_sharing()
+
+    @contextmanager
+    def internal_use(self) -> Iterator[None]:
+        """
+        Hide all open `atomic()` blocks from Django while coordlib itself uses the connection.
+
+        Otherwise Django's `connect()` would discard the blocks, and `set_autocommit()` would fail.
+        """
+        blocks = self._swap(_Transaction(False, [], [], []))
+        self.is_internal = True
+        try:
+            with self.wrapper.wrap_database_errors:
+                yield
+        finally:
+            self.is_internal = False
+            self._swap(blocks)
+
+    @contextmanager
+    def suspending_request(self) -> Iterator[None]:
+        """
+        Temporarily switch to autocommit mode inside a view that uses `ATOMIC_REQUESTS`.
+
+        The caller must have ended the request's database transaction first.
+        """
+        wrapper = self.wrapper
+        request = self._swap(_Transaction(False, [], [], []))
+        self.is_in_view = False
+        try:
+            wrapper.set_autocommit(True)
+            yield
+        finally:
+            try:
+                wrapper.set_autocommit(False)
+            except BaseException:
+                # The remaining statements of the view must not be committed one by one.
+                request = request._replace(needs_rollback=True)
+                raise
+            finally:
+                self.is_in_view = True
+                self._swap(request)
+
+    def _swap(self, new: _Transaction) -> _Transaction:
+        old = _Transaction(*(getattr(self.wrapper, name) for name in _Transaction._fields))
+        vars(self.wrapper).update(new._asdict())
+        return old
+
+    def begin_savepoint(self) -> Callable[[bool], None]:
+        """
+        Create a savepoint, and return a function that ends it.
+
+        Call the function, from any thread, with True to keep the changes or with False to roll them back.
+        """
+        wrapper, hook_count = self.wrapper, len(self.wrapper.run_on_commit)
+        wrapper.validate_no_broken_transaction()
+        with self.internal_use():
+            savepoint = wrapper.savepoint()
+        wrapper.inc_thread_sharing()
+
+        def end(is_kept: bool) -> None:
+            if not is_kept:
+                wrapper.needs_rollback = False
+                del wrapper.run_on_commit[hook_count:]
+                with self.internal_use():
+                    wrapper.savepoint_rollback(savepoint)
+            wrapper.dec_thread_sharing()
+
+        return end
+
+    # -- opening and closing
+
+    def begin(
+        self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]
+    ) -> None:
+        """
+        Open the connection if necessary, and turn autocommit off.
+
+        Args:
+            connect: Called with a function that opens a connection, and with the keyword arguments for it.
+            watch: Returns a context manager that puts a timeout on the health check or the set-up of a driver's connection.
+        """
+        wrapper = self.wrapper
+        watches = ExitStack()
+
+        def open_connection(**parameters: Any) -> Any:
+            opened = type(wrapper).get_new_connection(wrapper, parameters)
+            watches.enter_context(watch(opened))  # Django runs statements of its own before the branch begins
+            return opened
+
+        pool = getattr(wrapper, "pool", None)
+        if pool is not None and (check := pool._check) is not None and not isinstance(check, _WatchedCheck):
+            pool._check = _WatchedCheck(check, watch)
+        wrapper.get_new_connection = lambda parameters: connect(open_connection, **parameters)
+        try:
+            with watches, watch(wrapper.connection):
+                wrapper.set_autocommit(False)
+        finally:
+            del wrapper.get_new_connection
+
+    @property
+    def is_idle(self) -> bool:
+        """True if the connection is open, and is outside any transaction."""
+        return self.wrapper.connection is not None and self.is_autocommit and not self.wrapper.in_atomic_block
+
+    def discard(self) -> None:
+        """Close the connection or return it to Django's pool. Unlike `close()`, this also works in an event loop."""
+        wrapper = self.wrapper
+        if not wrapper.closed_in_transaction:
+            with suppress(db.Error):
+                wrapper._close()
+        wrapper.connection = None
+
+
+class _WatchedCheck:
+    """A wrapper that adds a timeout to the health check of Django's pool, which would otherwise hang on a frozen server."""
+
+    def __init__(
+        self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]
+    ) -> None:
+        self._check = check
+        self._watch = watch
+
+    def __call__(self, connection: Any) -> None:
+        with self._watch(connection):
+            self._check(connection)
+
+
+def driver_of(alias: str) -> str:
+    """Return the name of the driver package that Django uses for the database `alias`, such as "psycopg"."""
+    return getattr(getattr(db.connections.create_connection(alias), "Database", None), "__name__", "")
+
+
+def connect_driver(alias: str, connect: Callable[..., T]) -> T:
+    """
+    Open a raw driver connection to the database `alias`, bypassing Django's pool.
+
+    `connect` is called with the driver's own connect function and the connection parameters.
+    """
+    wrapper = db.connections.create_connection(alias)
+    return connect(wrapper.Database.connect, **wrapper.get_connection_params())
+
+
+def replace_lookup(look_up: Callable[[str], Connection]) -> None:
+    """
+    Patch Django so that `connections[alias]` calls `look_up`.
+
+    `connections.all()` still returns the current thread's own connections.
+    """
+
+    def get(handler: ConnectionHandler, alias: str) -> BaseDatabaseWrapper:
+        if handler is db.connections:
+            return look_up(alias).wrapper
+        return BaseConnectionHandler.__getitem__(handler, alias)
+
+    def get_all(handler: ConnectionHandler, initialized_only: bool = False) -> list[BaseDatabaseWrapper]:
+        return [
+            BaseConnectionHandler.__getitem__(handler, alias)
+            for alias in handler
+            if not initialized_only or hasattr(handler._connections, alias)
+        ]
+
+    ConnectionHandler.__getitem__ = get
+    ConnectionHandler.all = get_all
+
+
+_outer_decorators: Final[list[ViewDecorator]] = []
+_inner_decorators: Final[list[ViewDecorator]] = []
+
+
+def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
+    """
+    Apply `decorate` to the view of every request. Repeated calls have no effect.
+
+    Args:
+        decorate: Receives the view, and the aliases for which `ATOMIC_REQUESTS` puts it in an `atomic()` block.
+        is_inside: Whether the decorator runs inside those blocks, instead of around them.
+    """
+    if not (_outer_decorators or _inner_decorators):
+        make_view_atomic = BaseHandler.make_view_atomic
+
+        def make_view(handler: BaseHandler, view: View) -> View:
+            exempt = getattr(view, "_non_atomic_requests", ())
+            databases = db.connections.settings.items()
+            aliases = [alias for alias, each in databases if each["ATOMIC_REQUESTS"] and alias not in exempt]
+            for each in _inner_decorators:
+                view = each(view, aliases)
+            view = make_view_atomic(handler, view)
+            for each in _outer_decorators:
+                view = each(view, aliases)
+            return view
+
+        BaseHandler.make_view_atomic = make_view
+    decorators = _inner_decorators if is_inside else _outer_decorators
+    if decorate not in decorators:
+        decorators.append(decorate)

@@ -1,0 +1,691 @@
+"""
+Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and MariaDB (PyMySQL).
+
+Django has no extension point for the beginning of a transaction, so this module replaces the lookup `connections[alias]`.
+Inside a transaction, the first lookup claims the current thread's connection, which then behaves as in an `atomic()` block.
+
+Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has the
+request's search path, role and other state. If that connection cannot be the branch's, the statement is refused. Hosted
+services are the exception: their calls run on any of coordlib's threads, so each of their branches gets a new connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any, Final
+
+from coordlib.databases.base import CONNECT_S, ResourceBase, cleaning_up
+from coordlib.databases.django import internals
+from coordlib.databases.django.internals import Connection, View
+from coordlib.databases.orm import (
+    CurrentTransaction,
+    Ending,
+    OrmBranch,
+    TransactionFinder,
+    connect_within,
+    make_adapter,
+    report_lock_statement,
+    watching_if_open,
+)
+from coordlib.databases.postgresql.protocol import TransactionStatus
+from coordlib.errors import ConfigError, UsageError
+from coordlib.system import fork
+from coordlib.txn.advisory import LockStatement
+from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
+from coordlib.txn.frameworks import frameworks
+
+# isort: split
+from asgiref.sync import sync_to_async
+from django import conf, db
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+
+__all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release"]
+
+FindTransaction = Callable[[], CurrentTransaction | None]
+
+_HARMLESS: Final = re.compile(
+    r"""[\s(]*(?:
+        SAVEPOINT\b | RELEASE\b | ROLLBACK\s+TO\b | SHOW\b | SET\s+(?!LOCAL\b|TRANSACTION\b|CONSTRAINTS\b)[^;]*;?\s*$ |
+        SELECT\b (?=[^(]*$ | .*\bFROM\s+(?!\w+\())
+            (?!.*\b(?:FOR\s+(?:UPDATE|NO\s+KEY|SHARE|KEY)|LOCK\s+IN|set_config|pg_\w*advisory_xact\w*)\b)
+    )""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+"""Matches statements that neither write nor take a transaction-scoped lock or setting. Bare function calls do not match."""
+
+_SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mariadb"}
+"""The kind of server for each supported driver."""
+
+_MUST_CONTINUE: Final = {
+    "postgresql": (
+        "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read committed'"
+        " OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
+    ),
+    "mariadb": "SELECT @@in_transaction AND @@tx_isolation <> 'READ-COMMITTED'",
+}
+"""For each kind of server, a query that tells whether an open transaction has writes, a snapshot or a cursor to preserve."""
+
+_TENANT: Final = (
+    "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
+)
+_SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
+
+_DECORATOR_ORDER: Final = (
+    "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an exception "
+    "ends the transaction before it becomes a response"
+)
+
+_QUERY_CACHES: Final = frozenset({"cachalot", "cacheops"})
+"""Apps that cache query results, and detect commits and rollbacks by patching `atomic()`."""
+
+_attached: Final[list[Django]] = []
+_last_used: ContextVar[dict[str, Connection]] = ContextVar("coordlib_django_connections")
+"""The connections on which a coroutine's `sync_to_async` calls last ran, by alias."""
+_used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_django_callback", default=None)
+"""The connections that the running callback has looked up, or None outside a callback."""
+
+
+class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper]):
+    """
+    A resource that represents one of Django's `DATABASES`.
+
+    Once it is registered, the ORM automatically takes part in every transaction::
+
+        cluster.resource(Django("inventory", alias="default"))
+        with cluster.transaction():
+            Reservation.objects.create(sku="apple")
+
+    Args:
+        name: The name of the resource, which must be the same in every process that uses this database, and different
+            from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not set.
+        alias: The database's key in `DATABASES`.
+        is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
+        has_markers: Whether to use the marker table on MariaDB. See `MariaDB`.
+
+    Raises:
+        ConfigError: There is no such alias.
+    """
+
+    def __init__(
+        self,
+        name: str | None = None,
+        *,
+        alias: str = "default",
+        is_durable: bool = True,
+        has_markers: bool = True,
+    ) -> None:
+        if alias not in db.connections.settings:
+            raise ConfigError(f"DATABASES has no alias {alias!r}")
+        self.alias = alias
+        super().__init__(name or _default_name(alias, self._settings))
+        self.driver = internals.driver_of(alias)
+        self.find_transaction: FindTransaction = lambda: None
+        self.find_any_transaction: FindTransaction = lambda: None
+        self._is_durable = is_durable
+        self._has_markers = has_markers
+        self._adapter: Any = None
+        self._adapter_lock = fork.PerProcess(threading.RLock)
+        self._adapted: tuple[bytes, str] | None = None  # the cluster and the database that the adapter is for
+
+    @property
+    def _settings(self) -> dict[str, Any]:
+        settings: dict[str, Any] = db.connections.settings[self.alias]
+        return settings
+
+    def attach(self, finder: TransactionFinder) -> None:
+        """
+        Make the ORM join a cluster object's transactions automatically. `Cluster.resource` calls this.
+
+        Raises:
+            UsageError: The cluster object has another resource for this alias.
+        """
+        if self not in _attached:
+            if self.alias in aliases_of(finder):
+                raise UsageError(f"the database {self.alias!r} is registered already")
+            _attached.append(self)
+            frameworks.append(self)
+        self.find_transaction, self.find_any_transaction = finder, finder.innermost
+        internals.replace_lookup(_look_up)
+        internals.wrap_views(_watch_request)
+        connection_created.connect(_watch_connection)
+
+    def close(self) -> None:
+        """Close the resource's own connections, and stop enlisting the ORM in transactions."""
+        if self in _attached:
+            _attached.remove(self)
+            frameworks.remove(self)
+        if self._adapter is not None:
+            self._adapter.close()
+
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return True if `error` is a database conflict, such as a deadlock, after which a retry may succeed."""
+        return self._adapter is not None and bool(self._adapter.is_conflict(error))
+
+    def explain_early_release(self) -> str:
+        """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or "" otherwise."""
+        return explain_early_release([self.alias])
+
+    def explain_rollback(self) -> str:
+        """
+        Return an error message if the request is marked for rollback but its connection is not enlisted, or "" otherwise.
+
+        This can happen with Django REST framework, which sets the mark without looking up a connection. No branch is created in
+        that case, so there is none to vote against the commit.
+        """
+        connection = Connection.of_thread(self.alias)
+        if connection.is_in_view and connection.owner is None and connection.needs_rollback:
+            return f"the request was marked for rollback in {self.alias!r}. {_DECORATOR_ORDER}"
+        return ""
+
+    def outside_request(self) -> AbstractContextManager[None]:
+        """
+        Return a context manager that suspends the `ATOMIC_REQUESTS` transaction while a commit or rollback hook runs.
+
+        If the request has uncommitted work, its transaction cannot be suspended, and the hook runs inside it.
+        """
+        connection = Connection.of_thread(self.alias)
+        is_in_request = connection.is_in_view and connection.depth == 1 and connection.owner is None
+        # The hook must run even if the connection is broken.
+        with suppress(db.Error):
+            if is_in_request and self.driver in _SERVERS and self._end_empty_request(connection):
+                return connection.suspending_request()
+        return nullcontext()
+
+    @contextmanager
+    def around_callback(self) -> Iterator[None]:
+        """
+        Replace broken connections when the block first uses them, and apply `CONN_MAX_AGE` to them afterwards.
+
+        The check waits for the first use because a coroutine's statements run on another thread. Other tasks share that
+        thread's connection, so it stays open for as long as it works.
+        """
+        outer, used = _used_by_callback.get(), set[Connection]()
+        _used_by_callback.set(used)
+        try:
+            yield
+        finally:
+            _used_by_callback.set(outer)
+            for connection in used.copy():
+                if connection.is_idle and connection is Connection.of_thread(connection.wrapper.alias):
+                    with cleaning_up(self.name), _watching_idle(connection):
+                        connection.wrapper.close_if_unusable_or_obsolete()
+
+    def release_thread(self) -> None:
+        """Close the current thread's database connection, unless a branch is using it."""
+        if (connection := Connection.of_thread(self.alias)).owner is None:
+            connection.discard()
+
+    # -- the adapter
+
+    @property
+    def adapter(self) -> Any:
+        """The `PostgreSQL` or `MariaDB` resource that does the work. Raises `ConfigError` for any other database."""
+        # Django's test runner changes the name of the database.
+        wanted = self.cluster, self._settings["NAME"]
+        # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
+        with self._adapter_lock.get():
+            if self._adapted != wanted:
+                adapter = self._make_adapter()
+                adapter.open(self.cluster)
+                previous, self._adapter, self._adapted = self._adapter, adapter, wanted
+                if previous is not None:
+                    previous.close()
+            return self._adapter
+
+    def _make_adapter(self) -> Any:
+        name = str(self._settings["NAME"])
+        options: dict[str, Any] = {"is_durable": self._is_durable}
+        if name.startswith("test_") or name == self._settings["TEST"]["NAME"]:
+            options["idle_max"] = 0  # Django cannot drop a test database that has connections
+        if self.driver == "pymysql":
+            options["has_markers"] = self._has_markers
+        if self.driver in _SERVERS:
+            return make_adapter(self.driver, self.name, self._connect, **options)
+        raise ConfigError(
+            f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or 3, or "
+            "MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other aliases "
+            "in the setting COORDLIB_DATABASES"
+        )
+
+    def _connect(self) -> Any:
+        """
+        Open a database connection outside Django's pool.
+
+        The pool cannot be used, because it may be exhausted by requests that are waiting for a branch to finish.
+        """
+        connection = internals.connect_driver(self.alias, partial(connect_within, CONNECT_S, self.driver))
+        if role := self._settings["OPTIONS"].get("assume_role"):  # this role owns the prepared transactions
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT set_config('role', %s, false)", [role])
+        return connection
+
+    def prepared(self) -> list[PreparedBranch]:
+        return list(self.adapter.prepared()) if self.driver in _SERVERS else []
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        finish: Finish = self.adapter.finish(branch, commit)
+        return finish
+
+    # -- branches
+
+    def begin(
+        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> DjangoBranch | SavepointBranch:
+        """
+        Begin a branch on the current thread's Django connection.
+
+        Raises:
+            UsageError: The connection cannot be used. The message explains why, and what to do.
+            ConfigError: The database does not support two-phase commit, or a query cache is installed.
+            django.db.Error: The connection is broken.
+        """
+        transaction = self.find_transaction()
+        if transaction is None or transaction.gtid != gtid:
+            raise UsageError(
+                "Django's ORM takes part only in the current transaction: enlist it in the thread or task that runs the block"
+            )
+        if transaction.blocks_event_loop:
+            raise UsageError(
+                "Django's ORM cannot take part in a transaction that would commit on the thread of an event loop: in a "
+                "coroutine, write `async with cluster.transaction():`"
+            )
+        if caches := _QUERY_CACHES.intersection(
+            app.partition(".")[0] for app in conf.settings.INSTALLED_APPS
+        ):
+            raise ConfigError(
+                f"Django's ORM cannot take part in a transaction while {min(caches)!r} is in INSTALLED_APPS: that app only "
+                "recognises atomic(), so it would cache rows that are stale or were rolled back. Remove it from this service"
+            )
+        if transaction.is_service:
+            connection = Connection(db.connections.create_connection(self.alias))
+        else:
+            connection = Connection.of_thread(self.alias)
+        connection.guard = _guard
+        if connection.owner is not None:
+            raise _taken(self.alias)
+        if connection.is_in_test_case:
+            return SavepointBranch(self, connection, bqual)
+        if connection.depth:
+            self._take_over(connection)
+        elif not connection.is_autocommit:
+            raise UsageError(f"autocommit of {self.alias!r} is off: turn it on before the transaction")
+        return DjangoBranch(self, connection, transaction, bqual, remaining_s)
+
+    def _take_over(self, connection: Connection) -> None:
+        """
+        End the transaction that `ATOMIC_REQUESTS` has opened, so that a branch can use the connection.
+
+        Raise `UsageError` if that transaction cannot safely be ended early, or if any other `atomic()` block is open.
+        """
+        if not connection.is_in_view or connection.depth > 1:
+            raise UsageError(
+                f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: begin the "
+                "transaction first, or remove that block"
+            )
+        if not self._end_empty_request(connection):
+            raise UsageError(
+                f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, changed a "
+                "local setting, opened an iterator() or read from a snapshot, so this transaction cannot take its place. Move "
+                "that work inside this transaction, for example by decorating the view with @cluster.transactional, or "
+                f"decorate the view with @transaction.non_atomic_requests(using={self.alias!r})"
+            )
+
+    def _end_empty_request(self, connection: Connection) -> bool:
+        """
+        Try to end the database transaction that `ATOMIC_REQUESTS` has opened, and return True on success.
+
+        Return False if the transaction has made changes, holds a snapshot or a cursor, or is marked for rollback.
+        """
+        if connection.has_changes or connection.needs_rollback:
+            return False
+        adapter, driver = self.adapter, connection.driver_connection
+        with connection.internal_use(), _watching(adapter, driver):
+            if (
+                _SERVERS[self.driver] == "postgresql"
+                and driver.info.transaction_status == TransactionStatus.IDLE
+            ):
+                return True
+            with driver.cursor() as cursor:
+                cursor.execute(_MUST_CONTINUE[_SERVERS[self.driver]])
+                (must_continue,) = cursor.fetchone()
+            if not must_continue:
+                driver.commit()
+            return not must_continue
+
+
+class DjangoBranch(OrmBranch[Django]):
+    """
+    A transaction branch that runs on one of Django's database connections.
+
+    Attributes:
+        connection: The object that `connections[alias]` returns inside the transaction.
+    """
+
+    def __init__(
+        self,
+        resource: Django,
+        connection: Connection,
+        transaction: CurrentTransaction,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> None:
+        super().__init__(resource, transaction.gtid, bqual, remaining_s)
+        self.connection = connection.wrapper
+        self._connection = connection
+        self._transaction = transaction
+        self._thread = threading.current_thread()
+        self._was_autocommit = connection.is_autocommit
+        connection.enter_block(self._ensure_begun)
+        connection.owner = self
+        try:
+            # If the connection is already open, begin now, because the application could use it without Django noticing.
+            if connection.driver_connection is not None:
+                self._ensure_begun()
+        except BaseException:
+            self.abandon()
+            raise
+
+    def _ensure_begun(self) -> None:
+        if self._branch is not None:
+            return
+        connection, adapter = self._connection, self.resource.adapter
+        with connection.internal_use():
+            try:
+                connection.begin(
+                    partial(connect_within, CONNECT_S, self.resource.driver), partial(_watching, adapter)
+                )
+                self._branch = adapter.enlist(
+                    connection.driver_connection, self.gtid, self.bqual, self._remaining_s
+                )
+            except BaseException:
+                connection.discard()
+                raise
+
+    @property
+    def needs_flush(self) -> bool:
+        return not self._is_released and self._connection.has_hooks
+
+    def flush(self) -> None:
+        """Move Django's `on_commit` hooks to the coordlib transaction. In async code, they run on the connection's thread."""
+        tenant = self._read_tenant() if self.is_callee else None
+        for hook in self._connection.take_hooks():
+            if tenant is not None:
+                hook = partial(_call_for_tenant, self.resource.alias, tenant, hook)
+            self._transaction.on_commit(hook, sync_to_async(hook))
+
+    def _read_tenant(self) -> tuple[str, str] | None:
+        """Return the PostgreSQL connection's search path and role, or None if they are the same as on a new connection."""
+        driver = self._connection.driver_connection
+        if (
+            _SERVERS.get(self.resource.driver) != "postgresql"
+            or driver is None
+            or driver.info.transaction_status != TransactionStatus.INTRANS
+        ):
+            return None
+        with self._connection.internal_use(), driver.cursor() as cursor:
+            cursor.execute(_TENANT)
+            search_path, role, default_path = cursor.fetchone()
+        default_role = self.connection.settings_dict["OPTIONS"].get("assume_role") or "none"
+        return None if (search_path, role) == (default_path, default_role) else (search_path, role)
+
+    def keep_advisory_locks(self) -> bool:
+        if self._connection.needs_rollback and self._branch is not None:
+            self._branch.abandon()  # Django will refuse to run the unlock, so free the locks by disconnecting
+            return False
+        return super().keep_advisory_locks()
+
+    def abandon(self) -> None:
+        self._release(Ending.ROLLED_BACK)
+
+    def _check(self) -> None:
+        if self._connection.needs_rollback or self._connection.depth != 1:
+            cause = self._connection.rollback_cause
+            why = cause or (
+                f"set_rollback(True) or close() was called, or an atomic() block has not ended. {_DECORATOR_ORDER}"
+            )
+            raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
+
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        error: Exception = db.IntegrityError(*cause.args)
+        return error
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        connection = self._connection
+        has_user = self._thread.is_alive() and not self._transaction.is_service
+        try:
+            if not (is_usable and has_user):
+                connection.discard()
+            elif self._branch is not None:
+                with (
+                    connection.internal_use(),
+                    _watching(self.resource.adapter, connection.driver_connection),
+                ):
+                    if ending is Ending.ROLLED_BACK:
+                        # A backend such as that of django-tenants must learn that its SET statements are undone.
+                        self.connection.rollback()
+                    self.connection.set_autocommit(self._was_autocommit)
+        except BaseException:
+            connection.discard()
+            raise
+        finally:
+            connection.leave_block()
+            connection.owner = None
+
+
+class SavepointBranch:
+    """
+    A branch for use inside Django's `TestCase`.
+
+    It is implemented as a savepoint, because the test case rolls everything back at the end anyway.
+    """
+
+    is_orm = True
+
+    def __init__(self, resource: Django, connection: Connection, bqual: bytes) -> None:
+        self.resource = resource
+        self.connection = connection.wrapper
+        self.bqual = bqual
+        self._connection = connection
+        self._end: Callable[[bool], None] | None = connection.begin_savepoint()
+        connection.owner = self
+
+    def prepare(self) -> Vote:
+        if self._connection.needs_rollback:
+            self.rollback()
+            raise BranchFailed(f"the branch in {self.resource.name!r} was marked for rollback")
+        self._connection.owner = None
+        return Vote.YES
+
+    def commit_one_phase(self) -> None:
+        self.prepare()
+        self.commit()
+
+    def commit(self) -> None:
+        self._finish(True)
+
+    def rollback(self) -> None:
+        self._finish(False)
+
+    def _finish(self, commit: bool) -> None:
+        end, self._end = self._end, None
+        if end is not None:
+            self._connection.owner = None
+            end(commit)
+
+
+def _default_name(alias: str, settings: dict[str, Any]) -> str:
+    parts = {"NAME": ":", "HOST": "@", "PORT": ":"}
+    return alias + "".join(f"{mark}{settings[key]}" for key, mark in parts.items() if settings[key])
+
+
+def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], object]) -> None:
+    """
+    Call a commit hook with the PostgreSQL search path and role in `tenant`, then restore the previous values.
+
+    A callee's hooks run after its request has ended, when the connection no longer has that request's settings.
+    """
+    with db.connections[alias].cursor() as cursor:
+        cursor.execute(_TENANT)
+        previous = cursor.fetchone()[:2]
+        cursor.execute(_SET_TENANT, tenant)
+    try:
+        hook()
+    finally:
+        # Restore the settings, because Django's pool may lend this connection to a request next.
+        with db.connections[alias].cursor() as cursor:
+            cursor.execute(_SET_TENANT, previous)
+
+
+def _watching(adapter: Any, driver_connection: object) -> AbstractContextManager[None]:
+    return watching_if_open(partial(adapter.fileno, driver_connection), CONNECT_S)
+
+
+def _watching_idle(connection: Connection) -> AbstractContextManager[None]:
+    """Put a timeout on the health check of a connection to a registered database."""
+    resource = next((each for each in _attached if each.alias == connection.wrapper.alias), None)
+    if resource is None:
+        return nullcontext()
+    return watching_if_open(lambda: resource.adapter.fileno(connection.driver_connection), CONNECT_S)
+
+
+# --- the lookup of connections ----------------------------------------------------------------------------
+
+
+def aliases_of(find_transaction: FindTransaction) -> set[str]:
+    """Return the database aliases that are registered with the cluster object that `find_transaction` belongs to."""
+    return {resource.alias for resource in _attached if resource.find_transaction == find_transaction}
+
+
+def _look_up(alias: str) -> Connection:
+    own = Connection.of_thread(alias)
+    own.guard = _guard
+    # In an event loop Django runs no statements, and only looks at the features of a connection.
+    if own.is_internal or asyncio._get_running_loop() is not None:
+        return own
+    if (last_used := _last_used.get({})).get(alias) is not own:
+        _last_used.set({**last_used, alias: own})
+    if (used := _used_by_callback.get()) is not None and own not in used:
+        used.add(own)
+        _discard_if_broken(own)
+    return _connection_for(own)
+
+
+def _discard_if_broken(connection: Connection) -> None:
+    if connection.is_idle:
+        with _watching_idle(connection):
+            if not connection.wrapper.is_usable():
+                connection.discard()
+
+
+def _connection_for(own: Connection) -> Connection:
+    """
+    Return the connection that the caller should use, enlisting it in the current transaction if there is one.
+
+    This is normally `own`, the current thread's connection. In a hosted service, each branch has a separate connection.
+    """
+    alias = own.wrapper.alias
+    for resource in _attached:
+        if resource.alias == alias and (transaction := resource.find_transaction()) is not None:
+            enlisted = Connection.of(transaction.branch_in(resource).connection)
+            if enlisted is own or transaction.is_service:
+                return enlisted
+            raise UsageError(
+                f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each thread. "
+                "Do all of its database work on one thread: in a coroutine, use the ORM's async methods or sync_to_async()"
+            )
+    if own.owner is not None:
+        raise _taken(alias)
+    return own
+
+
+def _taken(alias: str) -> UsageError:
+    return UsageError(
+        f"this thread's connection to {alias!r} is in use by another transaction, and Django has only one for each thread. "
+        "For independent work, such as a transaction with propagation='requires_new', add a second alias for the same "
+        "database to DATABASES, or do the work in a new thread"
+    )
+
+
+def _guard(connection: Connection, sql: object) -> None:
+    """
+    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction, and report advisory locks.
+
+    The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
+    """
+    if _connection_for(connection) is not connection:
+        raise UsageError(
+            "this connection is not that of the current transaction: look it up again in django.db.connections"
+        )
+    _watch_locks(connection, sql)
+    if connection.owner is not None:
+        return
+    alias = connection.wrapper.alias
+    is_foreign = any(resource.alias == alias and resource.find_any_transaction() for resource in _attached)
+    if (is_foreign or connection.is_in_view) and not (isinstance(sql, str) and _HARMLESS.match(sql)):
+        if is_foreign:
+            raise UsageError(
+                f"the database {alias!r} is registered with another cluster object than that of this transaction, so the "
+                "statement would commit independently: use only the one that the setting COORDLIB_HANDLE names"
+            )
+        connection.has_changes = True
+
+
+def _watch_locks(connection: Connection, sql: object) -> None:
+    if (statement := LockStatement.parse(sql)) and not connection.is_in_test_case:
+        report_lock_statement(statement, connection.wrapper, [each.find_transaction for each in _attached])
+
+
+def _watch_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
+    """Watch for advisory locks on a connection that bypasses the lookup, such as the result of `connection.copy()`."""
+    watched = Connection.of(connection)
+    watched.guard = watched.guard or _watch_locks
+
+
+def _watch_request(view: View, atomic_aliases: list[str]) -> View:
+    """
+    Wrap `view` to record which `atomic()` blocks were opened by `ATOMIC_REQUESTS`.
+
+    A coordlib transaction may replace such a block, but not one that the application opened itself.
+    """
+    if not atomic_aliases:
+        return view
+
+    @wraps(view)
+    def watched(*arguments: Any, **options: Any) -> Any:
+        connections = [each for each in map(Connection.of_thread, atomic_aliases) if not each.depth]
+        for connection in connections:
+            connection.is_in_view, connection.has_changes = True, False
+        try:
+            return view(*arguments, **options)
+        finally:
+            for connection in connections:
+                connection.is_in_view = False
+
+    return watched
+
+
+def explain_early_release(aliases: Iterable[str]) -> str:
+    """
+    Return an error message if releasing a lock is unsafe because one of `aliases` is in an `atomic()` block.
+
+    Return "" if the lock can be released safely.
+    """
+    is_in_loop = asyncio._get_running_loop() is not None
+    for alias in aliases:
+        connection = _last_used.get({}).get(alias) if is_in_loop else Connection.of_thread(alias)
+        if connection is not None and connection.owner is None and connection.depth:
+            return (
+                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder could "
+                "read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view with "
+                "@transaction.non_atomic_requests. Or register the database, and replace the block by a transaction, which "
+                "keeps its locks until it has committed: `with cluster.transaction(), cluster.lock(name):` also works with "
+                "ATOMIC_REQUESTS"
+            )
+    return ""

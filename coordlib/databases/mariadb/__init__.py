@@ -1,0 +1,1 @@
+"""MariaDB. `resource` is the public class, and implements two-phase commit with XA statements."""

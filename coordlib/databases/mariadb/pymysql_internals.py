@@ -1,0 +1,85 @@
+"""Everything that depends on the internals of PyMySQL."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import pymysql
+from pymysql.constants import CR
+
+from coordlib.databases.base import CONNECT_S, unwrap
+
+__all__ = ["Connection", "connect", "disconnect", "fileno", "intercept", "stop_intercepting", "take_socket"]
+
+if TYPE_CHECKING:
+    Connection = pymysql.connections.Connection[Any]  # it is generic only in its stubs
+else:
+    Connection = pymysql.connections.Connection
+
+# A statement can still fail after `query` has returned: in a later result set, or while an unbuffered cursor fetches rows.
+_READ_METHODS: Final = ("next_result", "_read_packet")
+
+
+def connect(dial: Callable[..., Connection], /, **parameters: Any) -> Connection:
+    """
+    Open a connection by calling `dial`, which is `pymysql.connect` or a wrapper around it.
+
+    `connect_timeout` defaults to 5 seconds, and also limits the wait for the server's greeting.
+    """
+    timeout_s = parameters.get("connect_timeout", CONNECT_S)
+    connection = dial(**{"connect_timeout": timeout_s, "read_timeout": timeout_s, **parameters})
+    if "read_timeout" not in parameters:
+        vars(unwrap(connection))["_read_timeout"] = None  # the connect timeout must not apply to statements
+    return connection
+
+
+def fileno(connection: Connection) -> int:
+    """Return the file descriptor of the connection's socket. Raise `pymysql.OperationalError` if it is closed."""
+    if not connection.open:
+        raise pymysql.OperationalError(CR.CR_SERVER_GONE_ERROR, "the connection is closed")
+    descriptor: int = vars(unwrap(connection))["_sock"].fileno()
+    return descriptor
+
+
+def disconnect(connection: Connection) -> None:
+    """Close the socket without sending anything, in such a way that a later `close()` by the application does not raise."""
+    connection._force_close()  # type: ignore[attr-defined]
+
+
+def intercept(
+    connection: Connection, query: Callable[[str | bytes, bool], int], read: Callable[..., Any]
+) -> None:
+    """
+    Replace the methods through which cursors use the connection, and prevent it from reconnecting.
+
+    Args:
+        connection: The connection to modify.
+        query: Called instead of `connection.query`.
+        read: Called instead of each method that reads results, with the original method and its arguments.
+    """
+    vars(unwrap(connection)).update(query=query, connect=_refuse_to_reconnect)
+    for name in _READ_METHODS:
+        setattr(unwrap(connection), name, partial(read, getattr(connection, name)))
+
+
+def stop_intercepting(connection: Connection) -> None:
+    for name in ("query", "connect", *_READ_METHODS):
+        vars(unwrap(connection)).pop(name, None)
+
+
+def take_socket(connection: Connection) -> Connection:
+    """Move the socket of an ORM's connection to a private, untraced object, so that the ORM can close its own."""
+    driver = unwrap(connection)
+    private = copy.copy(driver)
+    vars(driver).update(_sock=None, _rfile=None)
+    return private
+
+
+def _refuse_to_reconnect(sock: object = None) -> NoReturn:
+    """Raise an error when `ping(reconnect=True)` tries to reconnect, because later statements would commit immediately."""
+    raise pymysql.OperationalError(
+        CR.CR_SERVER_GONE_ERROR, "the connection was lost along with its transaction, so it cannot reconnect"
+    )

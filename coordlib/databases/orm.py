@@ -1,0 +1,319 @@
+"""
+Code shared by the Django and SQLAlchemy resources.
+
+An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that connection. From
+then on it forwards to a branch of the PostgreSQL or MariaDB adapter.
+
+The initiator of a transaction keeps the connection until the commit has finished, as it would without coordlib. A callee must
+serve other requests while it waits for the decision, so it gives the connection back when it votes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from enum import Enum, auto
+from typing import Any, Generic, Protocol, TypeVar
+
+from coordlib.databases.base import Phase, ResourceBase, cleaning_up, sqlstate_of
+from coordlib.databases.watchdog import watching
+from coordlib.operations.parallel import Stages
+from coordlib.txn.advisory import LockStatement
+from coordlib.txn.branches import Branch, BranchFailed, Vote
+from coordlib.txn.frameworks import OrmSessions
+from coordlib.txn.gtid import text_of
+
+__all__ = [
+    "CurrentTransaction",
+    "Ending",
+    "OrmBranch",
+    "TransactionFinder",
+    "connect_within",
+    "make_adapter",
+    "report_lock_statement",
+    "watching_if_open",
+]
+
+R = TypeVar("R", bound=ResourceBase)
+S = TypeVar("S", bound=OrmSessions)
+
+
+class CurrentTransaction(Protocol):
+    """
+    The interface through which an ORM resource uses the caller's transaction.
+
+    See `api.transactions.enlisting.AutoEnlister`.
+    """
+
+    @property
+    def gtid(self) -> bytes: ...
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def is_service(self) -> bool:
+        """Whether the caller is a method of a hosted service, whose calls run on any of coordlib's threads."""
+
+    @property
+    def blocks_event_loop(self) -> bool:
+        """True if the commit will block an event loop, because a coroutine used `with` instead of `async with`."""
+
+    def check_open(self) -> None:
+        """Raise `UsageError` if the transaction has ended."""
+
+    def refuse(self, why: str) -> Exception:
+        """Prevent the transaction from committing, and return a `UsageError` to raise."""
+
+    def branch_in(self, resource: object) -> Any:
+        """Enlist a resource if necessary, and return its branch."""
+
+    async def abranch_in(self, resource: object) -> Any: ...
+
+    def sessions(self, create: Callable[[], S]) -> S:
+        """Return the transaction's record of ORM sessions, which is created on first use."""
+
+    def before_lock_statement(self, statement: LockStatement, connection: object) -> None:
+        """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
+
+    def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
+        """Register `hook` to be called after the commit. An asynchronous transaction awaits `async_hook()` instead."""
+
+
+class TransactionFinder(Protocol):
+    """The means by which a resource finds the transactions of the cluster object that it is registered with."""
+
+    def __call__(self) -> CurrentTransaction | None:
+        """Return the caller's innermost transaction on this cluster object."""
+
+    def innermost(self) -> CurrentTransaction | None:
+        """Return the caller's innermost transaction on any cluster object."""
+
+    def owns(self, transaction: CurrentTransaction) -> bool: ...
+
+
+class _AdapterBranch(Branch, Protocol):
+    phase: Phase
+
+    @property
+    def is_connected(self) -> bool: ...
+
+    def has_snapshot(self) -> bool: ...
+
+    def has_written(self) -> bool: ...
+
+    def keep_advisory_locks(self) -> bool: ...
+
+    def detach(self) -> bool: ...
+
+    def abandon(self) -> None: ...
+
+
+class Ending(Enum):
+    """The state that a branch is in when it returns its connection to the ORM."""
+
+    COMMITTED = auto()
+    ROLLED_BACK = auto()  # or left to recovery
+    PREPARED = auto()
+
+
+class OrmBranch(Generic[R]):
+    """
+    The base class for branches that run on an ORM's connection. It implements the `Branch` protocol.
+
+    Attributes:
+        is_callee: Whether another application will decide the outcome.
+    """
+
+    is_orm = True
+
+    def __init__(self, resource: R, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
+        self.resource = resource
+        self.gtid = gtid
+        self.is_callee = False
+        self._bqual = resource.check_bqual(bqual)
+        self._remaining_s = remaining_s
+        self._branch: _AdapterBranch | None = None  # None until the ORM has a connection
+        self._is_released = False
+        self._has_used_advisory_locks = False
+
+    def __repr__(self) -> str:
+        return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}>"
+
+    @property
+    def bqual(self) -> bytes:
+        return self._bqual if self._branch is None else self._branch.bqual
+
+    def mark_as_callee(self) -> None:
+        self.is_callee = True
+
+    # -- implemented by each ORM
+
+    def _check(self) -> None:
+        """Raise `BranchFailed` if the ORM's transaction cannot commit, for example because it is marked for rollback."""
+        raise NotImplementedError
+
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        """Return the exception that the ORM's own commit would raise when a deferred constraint is violated."""
+        raise NotImplementedError
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        """Return the connection to the ORM, outside any transaction. If `is_usable` is false, make the ORM discard it."""
+        raise NotImplementedError
+
+    # -- advisory locks
+
+    def has_written(self) -> bool:
+        return self._branch is not None and self._branch.has_written()
+
+    def note_advisory_lock(self) -> None:
+        self._has_used_advisory_locks = True
+
+    def keep_advisory_locks(self) -> bool:
+        """Hold the connection's advisory locks until the branch has finished. Return False if that cannot protect its work."""
+        return self._branch is not None and self._branch.keep_advisory_locks()
+
+    # -- the commit protocol
+
+    def has_snapshot(self) -> bool:
+        return self._branch is not None and self._branch.has_snapshot()
+
+    def prepare(self) -> Vote:
+        with self._voting():
+            vote = Vote.READ_ONLY if self._branch is None else self._branch.prepare()
+        return self._voted(vote)
+
+    def commit_one_phase(self) -> None:
+        with self._voting():
+            if self._branch is not None:
+                self._branch.commit_one_phase()
+        self._release(Ending.COMMITTED)
+
+    def commit(self) -> None:
+        with self._finishing(Ending.COMMITTED):
+            if self._branch is not None:
+                self._branch.commit()
+
+    def rollback(self) -> None:
+        with self._finishing(Ending.ROLLED_BACK):
+            if self._branch is not None:
+                self._branch.rollback()
+
+    def in_stages(self, method: str) -> Stages | None:
+        in_stages = getattr(self._branch, "in_stages", None)
+        if in_stages is None or (stages := in_stages(method)) is None:
+            return None
+        return self._prepare_stages(stages) if method == "prepare" else self._commit_stages(stages)
+
+    def _prepare_stages(self, prepare: Stages) -> Stages:
+        with self._voting():
+            vote = yield from prepare
+        return self._voted(vote)
+
+    def _commit_stages(self, commit: Stages) -> Stages:
+        with self._finishing(Ending.COMMITTED):
+            yield from commit
+
+    @contextmanager
+    def _voting(self) -> Iterator[None]:
+        try:
+            self._check()
+            if self.is_callee and self._has_used_advisory_locks:
+                # A lock that is still held would be released after the response. This makes PostgreSQL refuse to prepare.
+                self.keep_advisory_locks()
+            yield
+        except BaseException as error:
+            cause = error.__cause__
+            if isinstance(error, BranchFailed) and cause and sqlstate_of(cause).startswith("23"):
+                error.for_caller = self._integrity_error(cause)
+                error.for_caller.__cause__ = cause
+            if self._branch is not None and self._branch.phase is Phase.ACTIVE:
+                self._branch.rollback()
+            self._release(Ending.ROLLED_BACK)
+            raise
+
+    def _voted(self, vote: Vote) -> Vote:
+        if vote is Vote.READ_ONLY:
+            self._release(Ending.COMMITTED)
+        elif self.is_callee:
+            self._release(Ending.PREPARED)
+        return vote
+
+    @contextmanager
+    def _finishing(self, ending: Ending) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            # After an error the branch is finished later, and keeps the connection until then or until it is abandoned.
+            if self._branch is None or self._branch.phase is Phase.ENDED:
+                self._release(ending)
+
+    def _release(self, ending: Ending) -> None:
+        if self._is_released:
+            return
+        self._is_released = is_usable = True
+        if (branch := self._branch) is not None and ending is Ending.PREPARED:
+            is_usable = branch.detach()
+        elif branch is not None:
+            branch.abandon()  # this closes the connection of a branch that has not ended
+            is_usable = branch.is_connected
+        if ending is Ending.ROLLED_BACK and self.is_callee and self._has_used_advisory_locks:
+            is_usable = False  # the unlock may have been left to an on-commit hook, which will never run
+        with cleaning_up(self.resource.name):
+            self._give_back(ending, is_usable=is_usable)
+
+
+def report_lock_statement(
+    statement: LockStatement, connection: object, finders: Iterable[Callable[[], CurrentTransaction | None]]
+) -> None:
+    """Announce `statement` to the caller's transaction on each cluster object that one of `finders` belongs to."""
+    for find_transaction in dict.fromkeys(finders):
+        if (transaction := find_transaction()) is not None:
+            transaction.before_lock_statement(statement, connection)
+
+
+def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: Any) -> Any:
+    """
+    Create the adapter for a blocking driver, without importing any other driver.
+
+    Args:
+        driver: "psycopg", "psycopg2" or "pymysql".
+        connect: Opens a connection outside the ORM's pool. It must have a timeout of its own.
+    """
+    if driver == "psycopg":
+        from coordlib.databases.postgresql.resource import PostgreSQL
+
+        return PostgreSQL(name, connect=connect, connect_timeout=None, **options)
+    if driver == "psycopg2":
+        from coordlib.databases.postgresql.psycopg2 import Psycopg2PostgreSQL
+
+        return Psycopg2PostgreSQL(name, connect, **options)
+    from coordlib.databases.mariadb.resource import MariaDB
+
+    return MariaDB(name, connect=connect, connect_timeout=None, **options)
+
+
+def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+    """Call the `connect` function of the package named `driver`, adding a timeout unless the application has set its own."""
+    if driver == "pymysql":
+        from coordlib.databases.mariadb import pymysql_internals
+
+        return pymysql_internals.connect(connect, **{"connect_timeout": seconds, **parameters})
+    if driver == "asyncpg":
+        parameters.setdefault("timeout", seconds)
+    elif not os.environ.get("PGCONNECT_TIMEOUT"):
+        parameters.setdefault("connect_timeout", seconds)
+    return connect(**parameters)
+
+
+def watching_if_open(fileno: Callable[[], int], seconds: float) -> AbstractContextManager[None]:
+    """
+    Return a context manager that shuts down a socket if the block takes longer than `seconds`.
+
+    `fileno` returns the socket's file descriptor. If the socket is already closed, the context manager does nothing.
+    """
+    try:
+        return watching(fileno(), seconds)
+    except Exception:
+        return nullcontext()

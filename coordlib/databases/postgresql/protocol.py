@@ -1,0 +1,827 @@
+"""
+Two-phase commit on PostgreSQL 13 or later, for any driver.
+
+`resource`, `psycopg2` and `sqlalchemy.bridges` add the drivers.
+
+The pitfalls, and how this adapter avoids them:
+
+* COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence* in its
+  bqual: its transaction number, and the server's system identifier and timeline. `pg_xact_status` then reports the outcome.
+* That status is proof only if PREPARE is known to have succeeded. Until then the number may not be on disk, and after a crash
+  the server gives it to another transaction. So a one-phase COMMIT whose answer is lost has an unknown outcome, and the status
+  "committed" means nothing for a branch whose answer to PREPARE was lost.
+* Managed servers may refuse the functions that report the system identifier or the timeline. Branches work without them, but
+  the outcome of a branch that has vanished may then be impossible to prove, which is reported as a HAZARD.
+* If the application ends the transaction in SQL, its next statement begins another one. A setting that is local to the
+  transaction tells the two apart.
+* A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a NOTIFY, which
+  goes out with the vote. The server refuses to prepare a transaction that has both written and sent a NOTIFY.
+* Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The statements
+  that psycopg prepares automatically would be missing there, so that feature is turned off.
+* The server ends statements, lock waits and idle sessions at the transaction's timeout. The `watchdog` handles a server that
+  has stopped answering.
+
+On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT PREPARED.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import struct
+from collections.abc import Awaitable, Callable
+from enum import IntEnum
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from weakref import WeakKeyDictionary
+
+from coordlib.databases.base import (
+    ANSWER_S,
+    CONNECTIONS_MAX,
+    BranchBase,
+    Flow,
+    LoopBranch,
+    Phase,
+    PooledResource,
+    Rows,
+    arun,
+    error_of,
+    run,
+    sqlstate_of,
+    stages_of,
+)
+from coordlib.databases.watchdog import watching
+from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
+from coordlib.operations.parallel import Stages
+from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY, LockStatement
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
+from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
+
+__all__ = [
+    "AsyncPostgreSQLBranch",
+    "DriverConnection",
+    "PostgreSQLBase",
+    "PostgreSQLBranch",
+    "TransactionStatus",
+]
+
+T = TypeVar("T")
+
+_VERSION_MIN: Final = 130000
+_TRANSACTION_TIMEOUT_VERSION: Final = 170000
+_BRANCH_SETTING: Final = "coordlib.branch"
+_EVIDENCE: Final = struct.Struct(
+    ">QII"
+)  # transaction number, system, timeline; the last two are 0 if unknown
+
+# SQLSTATE codes
+_INVALID_PARAMETER_VALUE: Final = "22023"
+_ACTIVE_SQL_TRANSACTION: Final = "25001"
+_INVALID_SAVEPOINT: Final = "3B001"
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
+_UNDEFINED_OBJECT: Final = "42704"
+_NOT_IN_PREREQUISITE_STATE: Final = "55000"
+_REFUSALS: Final = ("0A", "42", "55", "P0", "XX")
+"""The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily."""
+
+# The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
+_TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
+_SYSTEM: Final = "(SELECT system_identifier::text FROM pg_control_system())"
+_STATE_OF_BRANCH: Final = (
+    f"SELECT current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s, "
+    "set_config('statement_timeout', '%d', true)"
+)
+_STATE_OF_SERVER: Final = (
+    "SELECT current_setting('server_version_num'), current_setting('max_prepared_transactions'), "
+    "current_setting('fsync'), pg_is_in_recovery()::text, pg_backend_pid()::text, "
+    "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
+)
+# pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
+_KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
+    WHEN objsubid = 1 AND mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int8 << 32 | objid::int8)
+    WHEN objsubid = 1 THEN pg_advisory_xact_lock(classid::int8 << 32 | objid::int8)
+    WHEN mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int4, objid::int4)
+    ELSE pg_advisory_xact_lock(classid::int4, objid::int4)
+END)::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
+_ROLES: Final = (
+    "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
+    "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
+)
+_PREPARED: Final = (
+    "SELECT gid, transaction::text, owner::text, prepared::text FROM pg_prepared_xacts "
+    f"WHERE database = current_database() AND starts_with(gid, '{FORMAT_ID}_') ORDER BY gid"
+)
+
+
+class TransactionStatus(IntEnum):
+    """The state of a connection, with the values that libpq uses."""
+
+    IDLE = 0
+    ACTIVE = 1
+    INTRANS = 2
+    INERROR = 3
+    UNKNOWN = 4
+
+
+class DriverConnection(Protocol):
+    """
+    The interface that the PostgreSQL adapter needs from a driver's connection.
+
+    Implementations raise the DB-API exceptions of their driver.
+    """
+
+    @property
+    def driver(self) -> Any:
+        """The driver's own connection object."""
+
+    @property
+    def exposed(self) -> Any:
+        """The object that the application uses, which is either `driver` or a tracing library's proxy for it."""
+
+    @property
+    def error_class(self) -> type[Exception]:
+        """The base class of the driver's exceptions."""
+
+    @property
+    def can_interleave(self) -> bool:
+        """Whether `execute` yields between sending and blocking, so that one thread can wait for several servers."""
+
+    @property
+    def status(self) -> int:
+        """A `TransactionStatus`, which is UNKNOWN if the connection is closed."""
+
+    @property
+    def is_autocommit(self) -> bool: ...
+
+    @property
+    def is_deferrable(self) -> bool: ...
+
+    @property
+    def reads_from_snapshot(self) -> bool:
+        """Whether the driver begins transactions at the level REPEATABLE READ or above."""
+
+    @property
+    def backend_pid(self) -> int: ...
+
+    def fileno(self) -> int: ...
+
+    def close(self) -> None:
+        """Close the connection without waiting. It is safe to call this more than once."""
+
+    def disable_prepared_statements(self) -> None: ...
+
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        """Pass each of the application's statements to `observer`, which must not do I/O. None stops that."""
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        """Send statements in one message without beginning a transaction, and return the rows of the last one."""
+
+    def begin(self, sql: str) -> Flow[Rows]:
+        """Begin a transaction with the connection's configured options, and `execute` the statements in `sql` inside it."""
+
+    def prepare(self, sql: str) -> Flow[None]:
+        """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
+
+    def commit(self) -> Flow[None]: ...
+
+    def rollback(self) -> Flow[None]: ...
+
+
+class _Server(NamedTuple):
+    """The properties of a PostgreSQL server, which are read once per connection."""
+
+    version: int
+    statement_timeout_ms: int  # 0 if there is none
+    system: int  # a hash of the server's system identifier, or 0 if the server does not reveal it
+    reveals_timeline: bool
+    allows_prepared_statements: bool
+
+
+def _system_tag(identifier: str) -> int:
+    return int.from_bytes(hashlib.sha256(identifier.encode()).digest()[:4], "big") if identifier else 0
+
+
+class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
+    """
+    The base class of the PostgreSQL adapters. A subclass opens and wraps the connections of one driver.
+
+    Args:
+        dbapi: The driver's DB-API module.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        dbapi: Any,
+        *,
+        connections_max: int = CONNECTIONS_MAX,
+        idle_max: int = 8,
+        is_durable: bool = True,
+    ) -> None:
+        super().__init__(name, dbapi.OperationalError, idle_max, connections_max)
+        self._error_class: type[Exception] = dbapi.Error
+        self._is_durable = is_durable
+        self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # keyed by driver connection
+
+    def _dial(self) -> DriverConnection:
+        """Open a new connection."""
+        raise NotImplementedError
+
+    def wrap(self, connection: Any, *, is_guarded: bool = False) -> DriverConnection:
+        """Wrap a DB-API connection. With `is_guarded`, psycopg and psycopg2 refuse to commit or roll back during a branch."""
+        raise NotImplementedError
+
+    def _set_up(self, connection: DriverConnection) -> None:
+        """Apply the application's configuration to a new connection."""
+
+    @property
+    def _keeps_prepared_statements(self) -> bool:
+        """Whether the application has asked for prepared statements, even behind a pooler."""
+        return False
+
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return True for a serialization failure or a deadlock, after which the transaction may succeed if it runs again."""
+        found = error_of(self._error_class, error)
+        return found is not None and sqlstate_of(found).startswith("40")
+
+    def run(self, flow: Flow[T]) -> T:
+        """Run a generator of database operations (a `Flow`) to completion on a blocking connection, and return its result."""
+        return run(flow)
+
+    # -- branches
+
+    def enlist_managed(
+        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first_sql: str
+    ) -> tuple[PostgreSQLBranch, Rows]:
+        """
+        Begin a branch on a connection that a library such as SQLAlchemy manages.
+
+        `first_sql`, which may be empty, is sent in the same message. Return the branch and the rows that it selects.
+
+        If the connection is already in a transaction, the branch continues it. In that case, the driver cannot be made to
+        refuse `commit()` and `rollback()`.
+        """
+        is_idle = self.wrap(connection).status == TransactionStatus.IDLE
+        wrapped = self.wrap(connection, is_guarded=is_idle)
+        branch = PostgreSQLBranch(self, wrapped, gtid, self.check_bqual(bqual), remaining_s)
+        return branch, self.run(branch.begin_gen(first_sql, may_continue=True))
+
+    def _start(
+        self,
+        connection: DriverConnection,
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+        give_back: Callable[[], None] | None = None,
+    ) -> PostgreSQLBranch:
+        branch = PostgreSQLBranch(self, connection, gtid, self.check_bqual(bqual), remaining_s, give_back)
+        self.run(branch.begin_gen())
+        return branch
+
+    def inspect_gen(self, connection: DriverConnection) -> Flow[_Server]:
+        """
+        Return the settings of the server behind `connection`. They are read once per connection and cached.
+
+        Raise `ConfigError` if the server's version or configuration is not supported.
+        """
+        if (known := self._servers.get(connection.driver)) is not None:
+            return known
+        row = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
+        version, prepared_max, fsync, is_standby, backend_pid, statement_timeout_ms, system, timeline = row
+        if int(version) < _VERSION_MIN:
+            raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
+        if is_standby == "true":
+            raise ConfigError(
+                f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)"
+            )
+        # A resource without a cluster, as in a projection, only ever commits in one phase.
+        if self._cluster is not None and prepared_max == "0":
+            raise ConfigError(
+                f"{self.name!r} has max_prepared_transactions = 0, the default, and cannot prepare: set it in "
+                "postgresql.conf or your provider's parameters to at least the number of branches that may be prepared at "
+                "once, and restart the server"
+            )
+        if self._cluster is not None and fsync != "on" and self._is_durable:
+            raise ConfigError(
+                f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches in a power failure: set it to "
+                "on, or pass is_durable=False for a test server"
+            )
+        # A pooler answers in place of the server, with a process id of its own.
+        may_prepare = connection.backend_pid == int(backend_pid) or self._keeps_prepared_statements
+        server = _Server(
+            int(version), int(statement_timeout_ms), _system_tag(system), bool(timeline), may_prepare
+        )
+        self._servers[connection.driver] = server
+        return server
+
+    # -- recovery
+
+    def prepared(self) -> list[PreparedBranch]:
+        """Return the prepared branches in this database that belong to this resource and cluster."""
+        cluster, found = self.cluster, []
+        for gid, xid, owner, since in self._run_on_own(lambda connection: connection.execute(_PREPARED)):
+            names = parse_postgresql_gid(cluster, gid)
+            if names is not None and self.is_mine(names[1]):
+                found.append(PreparedBranch(*names, f"{gid} (transaction {xid} of {owner}, since {since})"))
+        return found
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        """
+        Commit or roll back a branch that is known to have been prepared.
+
+        Raises:
+            ResourceBusy: Another session is finishing it.
+            Exception: The driver's error if the database cannot be reached, or if this role may not finish the branch.
+        """
+        gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
+        return self._run_on_own(lambda connection: _finish_gen(connection, gid, branch.bqual, commit))
+
+    # -- connections
+
+    def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+        def work(connection: DriverConnection) -> T:
+            if connection.status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
+                raise UsageError(f"a connection to {self.name!r} was used after its transaction had ended")
+            self.run(self.inspect_gen(connection))
+            return self.run(flow(connection))
+
+        return self._with_connection(work)
+
+    def _connect(self) -> DriverConnection:
+        connection = self._dial()
+        try:
+            with watching(connection.fileno(), ANSWER_S):
+                self._set_up(connection)
+                if connection.status != TransactionStatus.IDLE:
+                    self.run(connection.commit())
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _close(self, connection: DriverConnection) -> None:
+        connection.close()
+
+    def fileno(self, connection: DriverConnection) -> int:
+        return connection.fileno()
+
+
+_ENDED_IN_SQL: Final = (
+    "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to the block "
+    "that enlisted the connection"
+)
+_PROBLEMS: Final[dict[int, str]] = {
+    TransactionStatus.INERROR: "a statement failed in it, and the application continued. To ignore an error, run the "
+    "statement in a savepoint (`with connection.transaction():`)",
+    TransactionStatus.IDLE: _ENDED_IN_SQL,
+    TransactionStatus.ACTIVE: "a statement is still running on its connection",
+    TransactionStatus.UNKNOWN: "its connection is lost",
+}
+"""The reasons why a branch cannot prepare in these states."""
+
+
+class _Branch(BranchBase[PostgreSQLBase, Any]):
+    """
+    The logic shared by blocking and asynchronous PostgreSQL branches, written as generators (see `Flow`).
+
+    Args:
+        give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
+    """
+
+    OPTIONS = ("row_factory", "cursor_factory", "server_cursor_factory", "prepare_threshold")
+
+    def __init__(
+        self,
+        resource: PostgreSQLBase,
+        connection: DriverConnection,
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+        give_back: Callable[[], None] | None = None,
+    ) -> None:
+        super().__init__(resource, connection.exposed, gtid, bqual, remaining_s)
+        self._connection = connection
+        self._give_back = give_back
+        self._is_detached = False
+        self._setting = f"{text_of(gtid)}/{bqual.hex()}"
+        self._system = 0
+        self._timeline_sql = "NULL"
+        self._gid = ""
+        self._deferred_sql = ""
+        self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
+        self._has_lost_lock = False
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection.status != TransactionStatus.UNKNOWN
+
+    def abandon(self) -> None:
+        """Close the connection if it belongs to the application. This rolls the branch back unless it is prepared."""
+        if self.phase is not Phase.ENDED and self._give_back is None and not self._is_detached:
+            self._connection.close()
+
+    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
+        """Commit or roll back the prepared branch on a pooled connection, instead of the connection that prepared it."""
+        raise NotImplementedError
+
+    def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
+        connection, name = self._connection, self.resource.name
+        if connection.is_autocommit:
+            raise UsageError(
+                f"a connection to {name!r} is in autocommit mode: set autocommit = False before enlisting, "
+                'or use an engine without isolation_level="AUTOCOMMIT"'
+            )
+        continues = may_continue and connection.status == TransactionStatus.INTRANS
+        if self.is_connected and connection.status != TransactionStatus.IDLE and not continues:
+            raise UsageError(
+                f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its own: "
+                "commit or roll back before enlisting"
+            )
+        self._watch_socket(connection.fileno())
+        try:
+            server = yield from self.resource.inspect_gen(connection)
+            self._system = server.system
+            if server.reveals_timeline:
+                self._timeline_sql = _TIMELINE
+            if not server.allows_prepared_statements:
+                connection.disable_prepared_statements()
+            sql = "; ".join(filter(None, [self._settings(server), first_sql]))
+            rows = yield from (connection.execute if continues else connection.begin)(sql)
+        except BaseException as error:
+            self._unwatch()
+            if not isinstance(error, ConfigError):
+                connection.close()  # the transaction may have begun
+            raise
+        connection.observe(self._note_statement)
+        return rows
+
+    def _note_statement(self, sql: bytes) -> None:
+        if not self._is_keeping_locks and (statement := LockStatement.parse(sql)) and statement.releases:
+            self._has_lost_lock = True
+
+    def _settings(self, server: _Server) -> str:
+        # Use SET rather than SELECT set_config(), because the application cannot choose an isolation level after a query.
+        timeout_ms = self._remaining_ms()
+        settings = (
+            f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "
+            f"SET LOCAL statement_timeout = {min(server.statement_timeout_ms or timeout_ms, timeout_ms)}; "
+            f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}"
+        )
+        if server.version >= _TRANSACTION_TIMEOUT_VERSION:
+            # This timeout closes the connection. Unless it is the longer one, the server ignores the statement timeout.
+            settings += f"; SET LOCAL transaction_timeout = {min(timeout_ms + 1000, 2**31 - 1)}"
+        return settings
+
+    def _with_deferred(self, sql: str) -> str:
+        deferred, self._deferred_sql = self._deferred_sql, ""
+        return f"{deferred}; {sql}" if deferred else sql
+
+    def _check_gen(self) -> Flow[bytes]:
+        """
+        Check that the application has not ended the branch's transaction, and that the transaction has not failed.
+
+        Return the packed transaction number, system id and timeline if the branch has written anything, and b"" otherwise.
+
+        Raises:
+            BranchFailed: The check has failed, and the branch has been rolled back.
+        """
+        name = self.resource.name
+        invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
+        problem = _PROBLEMS.get(self._connection.status)
+        if problem is None:
+            query = self._with_deferred(_STATE_OF_BRANCH % (self._timeline_sql, self._remaining_ms()))
+            try:
+                (row,) = yield from self._connection.execute(query)
+            except self._connection.error_class as exc:
+                if sqlstate_of(exc).startswith(_REFUSALS):
+                    self._connection.close()  # the next connection finds out which functions are still allowed
+                yield from self._rollback_unprepared_gen()
+                if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
+                    raise self._failure(_ENDED_IN_SQL) from exc
+                raise BranchFailed(f"the branch in {name!r} failed: {_text(exc)}") from exc
+            setting, xid, timeline, _ = row
+            if setting != self._setting:
+                problem = _ENDED_IN_SQL  # the application has also begun a new transaction
+            elif xid and self._has_lost_lock:
+                problem = RELEASED_EARLY
+            else:
+                return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16)) if xid else b""
+        yield from self._rollback_unprepared_gen()
+        raise self._failure(problem)
+
+    def _failure(self, problem: str) -> BranchFailed:
+        name = self.resource.name
+        failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
+        if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
+            failed.for_caller = HeuristicOutcome(
+                f"the transaction is aborted, but in {name!r} {problem}",
+                gtid=self.gtid,
+                branches=[self.bqual.hex()],
+            )
+        return failed
+
+    def _has_snapshot_gen(self) -> Flow[bool]:
+        connection = self._connection
+        if connection.status != TransactionStatus.INTRANS:
+            return connection.reads_from_snapshot  # the server cannot be asked now
+        ((level,),) = yield from connection.execute("SHOW transaction_isolation")
+        if level not in ("repeatable read", "serializable"):
+            return False
+        # A query would itself take the snapshot. This statement changes nothing, and is refused after the first query.
+        mode = "DEFERRABLE" if connection.is_deferrable else "NOT DEFERRABLE"
+        try:
+            yield from connection.execute(f"SET TRANSACTION {mode}")
+        except connection.error_class as exc:
+            if sqlstate_of(exc) != _ACTIVE_SQL_TRANSACTION:
+                raise
+            return True
+        return False
+
+    def _prepare_gen(self) -> Flow[Vote]:
+        evidence = yield from self._check_gen()
+        if not evidence:
+            # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
+            yield from self._commit_unprepared_gen(has_written=False)
+            return Vote.READ_ONLY
+        name = BranchName.unpack(self.bqual)
+        assert name is not None
+        self.bqual = name._replace(evidence=evidence).pack()
+        self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
+        self.phase = Phase.PREPARING
+        try:
+            # In a failed transaction, PREPARE alone would roll back without an error. The empty query raises one.
+            yield from self._connection.prepare(f"SELECT; PREPARE TRANSACTION '{self._gid}'")
+        except self._connection.error_class as exc:
+            if not self.is_connected:
+                raise  # the branch may have been prepared
+            yield from self._rollback_unprepared_gen()
+            why = HELD_AT_VOTE if "both session-level and transaction-level" in str(exc) else _text(exc)
+            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {why}") from exc
+        self.phase = Phase.PREPARED
+        return Vote.YES
+
+    def _commit_one_phase_gen(self) -> Flow[None]:
+        evidence = yield from self._check_gen()
+        yield from self._commit_unprepared_gen(has_written=bool(evidence))
+
+    def _commit_unprepared_gen(self, *, has_written: bool) -> Flow[None]:
+        try:
+            yield from self._connection.commit()
+        except self._connection.error_class as exc:
+            is_unknown = has_written and not self.is_connected
+            yield from self._rollback_unprepared_gen()
+            if is_unknown:
+                raise self._unknown(_text(exc)) from exc
+            raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
+        self._end()
+
+    def _commit_gen(self) -> Flow[None]:
+        if self.phase is not Phase.ENDED:
+            invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
+            yield from self._finish_gen(True)
+
+    def _rollback_gen(self) -> Flow[None]:
+        if self.phase is Phase.ACTIVE:
+            yield from self._rollback_unprepared_gen()
+        elif self.phase is not Phase.ENDED:
+            yield from self._finish_gen(False)
+
+    @property
+    def _can_finish_here(self) -> bool:
+        is_prepared_here = self.phase is Phase.PREPARED and not self._is_detached
+        return is_prepared_here and self._connection.status == TransactionStatus.IDLE
+
+    def _finish_gen(self, commit: bool) -> Flow[None]:
+        """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
+        if self._can_finish_here:
+            finish = yield from _finish_gen(self._connection, self._gid, self.bqual, commit)
+        else:
+            if not self._is_detached:
+                self._connection.close()  # it may have an unread answer
+            finish = yield self._finish_elsewhere(PreparedBranch(self.gtid, self.bqual, self._gid), commit)
+        if self.phase is Phase.PREPARING and finish is Finish.HEURISTIC_COMMIT:
+            finish = Finish.HAZARD  # after a crash, the number may belong to another transaction
+        self._end_as(finish, commit)
+
+    def _rollback_unprepared_gen(self) -> Flow[None]:
+        """Roll back a branch that is not prepared. If that is impossible, close the connection, which has the same effect."""
+        connection = self._connection
+        try:
+            if connection.status in (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN):
+                connection.close()
+            else:
+                yield from connection.rollback()
+        except self._connection.error_class:
+            connection.close()
+        self._end()
+
+    def _release(self) -> None:
+        self._unwatch()
+        if not self._is_detached:
+            self._connection.observe(None)
+        if self._give_back is not None:
+            self._restore_options()
+            self._give_back()
+
+
+class PostgreSQLBranch(_Branch):
+    """A transaction branch on a blocking PostgreSQL connection."""
+
+    def detach(self) -> bool:
+        """
+        Stop using the connection of this prepared branch, which will be finished on another connection.
+
+        Always return True, to indicate that the application can continue to use its connection.
+        """
+        invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
+        self._unwatch()
+        self._connection.observe(None)
+        self._is_detached = True
+        return True
+
+    def defer(self, sql: str) -> None:
+        """Send `sql` with the first message of `keep_advisory_locks`, `prepare` or `commit_one_phase`."""
+        self._deferred_sql = sql
+
+    def has_snapshot(self) -> bool:
+        return self.resource.run(self._has_snapshot_gen())
+
+    def has_written(self) -> bool:
+        try:
+            ((xid,),) = self.resource.run(
+                self._connection.execute("SELECT pg_current_xact_id_if_assigned()::text")
+            )
+        except self._connection.error_class:
+            return True
+        return bool(xid)
+
+    def keep_advisory_locks(self) -> bool:
+        """
+        Take every advisory lock that the session holds at transaction level too, which never has to wait.
+
+        Return False if the locks do not protect the branch's work even so. At the level REPEATABLE READ, the statement that
+        waited for a lock had already taken the snapshot, so the branch cannot see the rows of the previous holder.
+        """
+        self._is_keeping_locks = True
+        try:
+            ((isolation, _),) = self.resource.run(
+                self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS))
+            )
+        except self._connection.error_class:
+            self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
+            return False
+        return isolation != "repeatable read"
+
+    def prepare(self) -> Vote:
+        return self.resource.run(self._prepare_gen())
+
+    def commit_one_phase(self) -> None:
+        self.resource.run(self._commit_one_phase_gen())
+
+    def commit(self) -> None:
+        self.resource.run(self._commit_gen())
+
+    def rollback(self) -> None:
+        self.resource.run(self._rollback_gen())
+
+    def in_stages(self, method: str) -> Stages | None:
+        """
+        Return a generator that runs "prepare" or "commit" in steps, so that one thread can drive several branches.
+
+        Return None if the operation cannot be split up, for example because it may need to open a connection.
+        """
+        if self._connection.can_interleave and method == "prepare":
+            return stages_of(self._prepare_gen())
+        if self._connection.can_interleave and method == "commit" and self._can_finish_here:
+            return stages_of(self._commit_gen())
+        return None
+
+    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish:
+        return self.resource.finish(branch, commit)
+
+
+class AsyncPostgreSQLBranch(_Branch, LoopBranch):
+    """A transaction branch on an asynchronous PostgreSQL connection."""
+
+    def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
+        self._loop = asyncio.get_running_loop()
+        return super().begin_gen(first_sql, may_continue=may_continue)
+
+    async def ahas_snapshot(self) -> bool:
+        return await arun(self._has_snapshot_gen())
+
+    async def aprepare(self) -> Vote:
+        return await arun(self._prepare_gen())
+
+    async def acommit_one_phase(self) -> None:
+        await arun(self._commit_one_phase_gen())
+
+    async def acommit(self) -> None:
+        await arun(self._commit_gen())
+
+    async def arollback(self) -> None:
+        await arun(self._rollback_gen())
+
+    def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Awaitable[Finish]:
+        return asyncio.to_thread(self.resource.finish, branch, commit)
+
+
+def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
+    try:
+        yield from _execute_as_owner_gen(
+            connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'"
+        )
+    except connection.error_class as exc:
+        if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
+            raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
+        if sqlstate_of(exc) != _UNDEFINED_OBJECT:
+            raise
+        was_committed = yield from _was_committed_gen(connection, bqual)
+        return Finish.found(was_committed, commit)
+    return Finish.DONE
+
+
+def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
+    """
+    Run `sql`, which commits or rolls back the prepared transaction `gid`.
+
+    If the current role lacks permission, retry as the role that owns the transaction, such as a tenant's role.
+    """
+    try:
+        yield from connection.execute(sql)
+    except connection.error_class as exc:
+        if sqlstate_of(exc) != _INSUFFICIENT_PRIVILEGE:
+            raise
+        ((as_owner, as_before, backend_pid),) = yield from connection.execute(_ROLES % gid)
+        # Behind a pooler, each of these statements could reach another server connection.
+        if connection.backend_pid != int(backend_pid):
+            raise
+        yield from connection.execute(as_owner or as_before)
+        try:
+            yield from connection.execute(sql)
+        finally:
+            if connection.status == TransactionStatus.IDLE:
+                yield from connection.execute(as_before)
+
+
+def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool | None]:
+    """
+    Determine whether a branch that is no longer prepared was committed, using the transaction number in `bqual`.
+
+    Return None if there is no proof either way.
+
+    Raises:
+        ResourceBusy: The server is still working on the transaction.
+    """
+    name = BranchName.unpack(bqual)
+    if name is None or len(name.evidence) != _EVIDENCE.size:
+        return None
+    xid, its_system, its_timeline = _EVIDENCE.unpack(name.evidence)
+    try:
+        row = yield from _select_with_identity_gen(connection, f"SELECT pg_xact_status('{xid}')")
+    except connection.error_class as exc:
+        if sqlstate_of(exc).startswith(_REFUSALS):
+            return None
+        if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
+            raise
+        # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
+        row = yield from _select_with_identity_gen(connection, "SELECT 'aborted'")
+    status, system, timeline = row
+    if _system_tag(system) != its_system:
+        return None
+    if status == "aborted" and system:
+        return False  # if the number was reused, our transaction was lost, so it did not commit either
+    if int(timeline or "0", 16) != its_timeline:
+        return None  # after a restore or a promotion, the number may belong to another transaction
+    if status == "in progress":
+        raise ResourceBusy(f"transaction {xid} is still in progress")
+    # The server keeps no status for very old transactions.
+    return True if status == "committed" and timeline else None
+
+
+def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[list[str]]:
+    """
+    Return the single row of `select`, followed by the server's system identifier and timeline, which are "" if it refuses.
+
+    Checking privileges would not be enough, because some providers replace these functions with ones that raise an error.
+    """
+    needs_savepoint = connection.status == TransactionStatus.INTRANS
+    if needs_savepoint:
+        yield from connection.execute("SAVEPOINT coordlib_identity")
+    for identity in (f"{_SYSTEM}, {_TIMELINE}", f"{_SYSTEM}, NULL"):
+        try:
+            (row,) = yield from connection.execute(f"{select}, {identity}")
+            break
+        except connection.error_class as exc:
+            if not sqlstate_of(exc).startswith(_REFUSALS):
+                raise
+        if needs_savepoint:
+            yield from connection.execute("ROLLBACK TO coordlib_identity")
+    else:
+        (row,) = yield from connection.execute(f"{select}, NULL, NULL")
+    if needs_savepoint:
+        yield from connection.execute("RELEASE coordlib_identity")
+    return row
+
+
+def _text(error: BaseException) -> str:
+    return " ".join(str(error).split())

@@ -1,0 +1,158 @@
+"""
+The PostgreSQL adapter on the psycopg2 connections of an ORM. It uses only the driver's public interface.
+
+psycopg2 keeps its own record of whether a transaction is open, and sends BEGIN before a statement if it believes that none is.
+It does not notice when a statement ends the transaction, so this module has to keep that record correct.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import psycopg2
+from psycopg2 import extensions
+
+from coordlib import system
+from coordlib.databases.base import Flow, Rows, unwrap
+from coordlib.databases.postgresql.protocol import (
+    DriverConnection,
+    PostgreSQLBase,
+    PostgreSQLBranch,
+    TransactionStatus,
+)
+
+__all__ = ["Psycopg2PostgreSQL"]
+
+_SNAPSHOT_LEVELS: Final = (
+    extensions.ISOLATION_LEVEL_REPEATABLE_READ,
+    extensions.ISOLATION_LEVEL_SERIALIZABLE,
+)
+
+
+class Psycopg2PostgreSQL(PostgreSQLBase):
+    """
+    The PostgreSQL adapter for psycopg2.
+
+    Args:
+        connect: Opens a connection for finishing branches and for recovery. It must have a timeout of its own.
+    """
+
+    def __init__(self, name: str, connect: Callable[[], Any], **options: Any) -> None:
+        super().__init__(name, psycopg2, **options)
+        self._custom_connect = connect
+
+    def enlist(
+        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> PostgreSQLBranch:
+        """Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch has ended."""
+        return self._start(_Psycopg2Connection(connection, is_guarded=True), gtid, bqual, remaining_s)
+
+    def _dial(self) -> DriverConnection:
+        return self._call_connect(lambda: self.wrap(self._custom_connect()), {"connect_timeout": None})
+
+    def wrap(self, connection: Any, *, is_guarded: bool = False) -> DriverConnection:
+        return _Psycopg2Connection(connection, is_guarded=is_guarded)
+
+
+class _Psycopg2Connection:
+    """
+    An implementation of `DriverConnection` for psycopg2.
+
+    Args:
+        is_guarded: Begin transactions with `tpc_begin()`, which makes the driver refuse `commit()` and `rollback()`.
+    """
+
+    error_class = psycopg2.Error
+    can_interleave = False
+
+    def __init__(self, exposed: Any, *, is_guarded: bool) -> None:
+        self.exposed = exposed
+        self.driver = unwrap(exposed)
+        self._is_guarded = is_guarded
+
+    @property
+    def status(self) -> int:
+        return TransactionStatus.UNKNOWN if self.driver.closed else int(self.driver.info.transaction_status)
+
+    @property
+    def is_autocommit(self) -> bool:
+        return bool(self.driver.autocommit)
+
+    @property
+    def is_deferrable(self) -> bool:
+        return bool(self.driver.deferrable)
+
+    @property
+    def reads_from_snapshot(self) -> bool:
+        return self.driver.isolation_level in _SNAPSHOT_LEVELS
+
+    @property
+    def backend_pid(self) -> int:
+        return int(self.driver.info.backend_pid)
+
+    def fileno(self) -> int:
+        return int(self.driver.fileno())
+
+    def close(self) -> None:
+        if self.status == TransactionStatus.ACTIVE:
+            # The driver's close() would wait for the statement that another thread is running.
+            with suppress(OSError, psycopg2.Error), system.duplicate_socket(self.fileno()) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
+        self.driver.close()
+
+    def disable_prepared_statements(self) -> None:
+        """Do nothing, because psycopg2 never prepares statements."""
+
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        """Do nothing, because psycopg2 is only used through an ORM, which reports the statements itself."""
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        driver = self.driver
+        would_begin = driver.status == extensions.STATUS_READY and not driver.autocommit
+        try:
+            if would_begin:
+                driver.autocommit = True
+            rows: Rows = yield self._query(sql)
+        finally:
+            if would_begin and not driver.closed:
+                driver.autocommit = False
+        return rows
+
+    def _query(self, sql: str) -> Rows:
+        # The application may have configured a cursor class that returns another type of row.
+        with extensions.cursor(self.driver) as cursor:
+            cursor.execute(sql)
+            return [[_as_text(value) for value in row] for row in cursor] if cursor.description else []
+
+    def begin(self, sql: str) -> Flow[Rows]:
+        if self._is_guarded:
+            self.driver.tpc_begin("coordlib")
+        rows: Rows = yield self._query(sql)
+        return rows
+
+    def prepare(self, sql: str) -> Flow[None]:
+        # The driver does not notice that the transaction has ended, so give it an empty one to roll back.
+        yield self._query(f"{sql}; BEGIN")
+        try:
+            yield from self.rollback()
+        except psycopg2.Error:
+            self.close()
+
+    def commit(self) -> Flow[None]:
+        yield self.driver.tpc_commit() if self._is_guarded else self.driver.commit()
+
+    def rollback(self) -> Flow[None]:
+        if self._is_guarded and self.driver.status == extensions.STATUS_READY:
+            self._query(
+                "SELECT"
+            )  # a failed commit leaves the guard on, and only ending a transaction removes it
+        yield self.driver.tpc_rollback() if self._is_guarded else self.driver.rollback()
+
+
+def _as_text(value: object) -> str:
+    if isinstance(value, bool):
+        return "t" if value else "f"
+    return "" if value is None else str(value)

@@ -1,0 +1,200 @@
+"""
+Everything that depends on the internals of psycopg 3.
+
+The adapter's own statements bypass the driver's cursors, which are slower and would begin a transaction of their own. That
+also lets one thread send a statement to several servers before it waits for the first answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import psycopg
+from psycopg import generators
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus
+from psycopg.pq.abc import PGresult
+
+from coordlib import system
+from coordlib.databases.base import Flow, Rows, unwrap
+
+__all__ = ["PsycopgConnection", "renew_lock"]
+
+_CANCEL_S: Final = 5.0
+_SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
+_GUARD: Final = psycopg.Xid.from_string("coordlib")
+
+
+class PsycopgConnection:
+    """
+    An implementation of `DriverConnection` for a blocking or asynchronous psycopg connection.
+
+    Args:
+        is_guarded: Make the driver refuse `commit()` and `rollback()` during a branch, as it does after `tpc_begin()`.
+    """
+
+    error_class = psycopg.Error
+
+    def __init__(
+        self, exposed: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], *, is_guarded: bool = True
+    ) -> None:
+        self.exposed = exposed
+        self.driver = driver = unwrap(exposed)
+        self.can_interleave = isinstance(driver, psycopg.Connection)
+        self._is_guarded = is_guarded
+
+    @property
+    def status(self) -> int:
+        return self.driver.pgconn.transaction_status
+
+    @property
+    def is_autocommit(self) -> bool:
+        return self.driver.autocommit
+
+    @property
+    def is_deferrable(self) -> bool:
+        return bool(self.driver.deferrable)
+
+    @property
+    def reads_from_snapshot(self) -> bool:
+        return self.driver.isolation_level in _SNAPSHOT_LEVELS
+
+    @property
+    def backend_pid(self) -> int:
+        return self.driver.pgconn.backend_pid
+
+    def fileno(self) -> int:
+        return self.driver.fileno()
+
+    def close(self) -> None:
+        self.driver.pgconn.finish()
+
+    def disable_prepared_statements(self) -> None:
+        self.driver.prepare_threshold = None
+
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        # Every cursor offers the statements that it executes to the cache of prepared statements.
+        cache = self.driver._prepared
+        vars(cache).pop("maybe_add_to_cache", None)
+        if observer is None:
+            return
+        add = cache.maybe_add_to_cache
+
+        def observe_and_add(query: Any, *arguments: Any) -> Any:
+            observer(bytes(query.query))
+            return add(query, *arguments)
+
+        vars(cache)["maybe_add_to_cache"] = observe_and_add
+
+    def begin(self, sql: str) -> Flow[Rows]:
+        driver = self.driver
+        if self._is_guarded:
+            driver._tpc = _GUARD, False
+        return (yield from self.execute(f"{driver._get_tx_start_command().decode()}; {sql}"))
+
+    def prepare(self, sql: str) -> Flow[None]:
+        return self._end_with(sql)
+
+    def commit(self) -> Flow[None]:
+        return self._end_with("COMMIT")
+
+    def _end_with(self, sql: str) -> Flow[None]:
+        if self.driver._num_transactions:
+            raise psycopg.ProgrammingError("a `with connection.transaction()` block has not ended")
+        self.driver._tpc = None
+        yield from self.execute(sql)
+
+    def rollback(self) -> Flow[None]:
+        self.driver._tpc = None
+        # The driver's own method also empties its cache of prepared statements.
+        yield self.driver.rollback()
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        """
+        Run `sql` without using a cursor, and return the rows of the last statement as text.
+
+        On a blocking connection, the generator yields between sending the query and waiting for the reply. If it is not
+        resumed, the connection stays ACTIVE and must be closed.
+        """
+        driver = self.driver
+        if isinstance(driver, psycopg.Connection):
+            with driver.lock:
+                driver.pgconn.send_query(sql.encode())
+            yield None
+            results = _receive(driver)
+        else:
+            results = yield _exchange(driver, sql)
+        for result in results:
+            if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+                raise error_from_result(result, encoding=driver.info.encoding)
+        last = results[-1]
+        return [
+            [(last.get_value(row, column) or b"").decode(errors="replace") for column in range(last.nfields)]
+            for row in range(last.ntuples)
+        ]
+
+
+def renew_lock(connection: psycopg.AsyncConnection[Any]) -> None:
+    """Replace the lock of an idle connection, because it may be bound to an event loop that has been closed."""
+    connection.lock = asyncio.Lock()
+
+
+async def _exchange(connection: psycopg.AsyncConnection[Any], sql: str) -> list[PGresult]:
+    """Send `sql` and return its results. If the task is cancelled, the driver cancels the statements on the server."""
+    async with connection.lock:
+        connection.pgconn.send_query(sql.encode())
+        results: list[PGresult] = await connection.wait(generators.execute(connection.pgconn))
+    return results
+
+
+def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
+    """
+    Wait for the results of the statements that were sent.
+
+    The first interrupt cancels the statements on the server. A second one closes the connection, and so does a server
+    that ignores the cancel request for `_CANCEL_S`.
+    """
+    pgconn = connection.pgconn
+    interrupt: BaseException | None = None
+    results: list[PGresult] = []
+    with connection.lock:
+        try:
+            while pgconn.flush():
+                _wait(pgconn.socket, system.POLLIN | system.POLLOUT, None)
+                pgconn.consume_input()
+            while True:
+                while pgconn.is_busy():
+                    try:
+                        _wait(pgconn.socket, system.POLLIN, None if interrupt is None else _CANCEL_S)
+                    except BaseException as error:
+                        if interrupt is not None:
+                            raise interrupt from error
+                        interrupt = error
+                        with suppress(psycopg.Error):
+                            connection.cancel_safe(timeout=_CANCEL_S)
+                        continue
+                    pgconn.consume_input()
+                result = pgconn.get_result()
+                if result is None:
+                    break
+                results.append(result)
+        except psycopg.Error:  # libpq knows that the connection is lost
+            if interrupt is None:
+                raise
+        except BaseException:
+            pgconn.finish()  # the answer would be left unread
+            raise
+    if interrupt is not None:
+        raise interrupt
+    return results
+
+
+def _wait(file: int, events: int, timeout_s: float | None) -> None:
+    """Wait until the socket is ready for `events` or is broken. Raise `TimeoutError` after `timeout_s` seconds."""
+    poller = system.open_poll()
+    poller.register(file, events)
+    if not poller.poll(None if timeout_s is None else timeout_s * 1000):
+        raise TimeoutError("the server does not answer")

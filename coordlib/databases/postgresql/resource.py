@@ -1,0 +1,206 @@
+"""The `PostgreSQL` resource, on blocking or asynchronous psycopg 3. The protocol is in `protocol`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from coordlib.databases.base import (
+    CONNECT_S,
+    CONNECTIONS_MAX,
+    IdleConnections,
+    arun,
+    check_configure,
+    missing_driver,
+)
+from coordlib.databases.postgresql.protocol import (
+    AsyncPostgreSQLBranch,
+    DriverConnection,
+    PostgreSQLBase,
+    PostgreSQLBranch,
+    TransactionStatus,
+)
+from coordlib.errors import ConfigError, FlavourError, UsageError
+from coordlib.txn.branches import Enlistable
+
+try:
+    import psycopg
+except ImportError as exc:  # pragma: no cover - the test environment has it
+    raise missing_driver(__name__, "psycopg 3", "postgresql") from exc
+import psycopg.conninfo
+
+from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection, renew_lock
+
+__all__ = ["AsyncPostgreSQLBranch", "PostgreSQL", "PostgreSQLBranch"]
+
+
+class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.AsyncConnection[Any]]):
+    """
+    A PostgreSQL database that can take part in transactions.
+
+    The resource keeps its own pool of connections, which recovery also uses::
+
+        orders = cluster.resource(PostgreSQL("orders", "dbname=shop"))
+        with cluster.transaction() as tx:
+            tx.enlist(orders).execute("INSERT INTO orders VALUES ('o-1')")
+
+    Args:
+        name: The name of the resource, which must be the same in every process that uses this database.
+        conninfo: The connection string for `psycopg.connect`. It never appears in coordlib's errors or logs. Use the
+            same role in every process, because only the owner of a prepared transaction or a superuser can finish it.
+        connect: A function that returns a new connection, as an alternative to `conninfo`. It runs on another thread.
+        configure: Called with each new blocking connection, in a transaction of its own. Not supported in async code.
+        connections_max: The maximum number of connections that the transactions of this process use at once. Beyond that,
+            `enlist` waits, and raises `WaitTimeout` at the transaction's timeout. Recovery may use up to 8 more.
+        idle_max: The maximum number of idle connections to keep.
+        is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power failure.
+        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to `connect`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        conninfo: str = "",
+        *,
+        connect: Callable[[], psycopg.Connection[Any]] | None = None,
+        configure: Callable[[psycopg.Connection[Any]], object] | None = None,
+        connections_max: int = CONNECTIONS_MAX,
+        idle_max: int = 8,
+        is_durable: bool = True,
+        **parameters: Any,
+    ) -> None:
+        super().__init__(
+            name, psycopg, connections_max=connections_max, idle_max=idle_max, is_durable=is_durable
+        )
+        try:
+            has_timeout = "connect_timeout" in psycopg.conninfo.conninfo_to_dict(conninfo)
+        except psycopg.ProgrammingError:
+            # The driver's error quotes the conninfo, which may contain a password.
+            raise ConfigError(f"the conninfo of {name!r} is malformed") from None
+        self._check_parameters(connect, {**parameters, "conninfo": conninfo} if conninfo else parameters)
+        check_configure(name, configure)
+        if not has_timeout and not os.environ.get("PGCONNECT_TIMEOUT"):
+            parameters.setdefault("connect_timeout", CONNECT_S)
+        self._conninfo = conninfo
+        self._parameters = parameters
+        self._custom_connect = connect
+        self._configure = configure
+        self._async_idle: IdleConnections[DriverConnection] = IdleConnections(idle_max, self._close)
+
+    def close(self) -> None:
+        super().close()
+        self._async_idle.clear()
+
+    # -- branches
+
+    async def abegin(
+        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> AsyncPostgreSQLBranch:
+        """Begin a branch on one of the resource's own asynchronous connections, in the running event loop."""
+        self.check_bqual(bqual)
+        if self._custom_connect is not None or self._configure is not None:
+            raise UsageError(
+                f"{self.name!r} makes blocking connections (connect=... or configure=...): for tasks, create the resource with "
+                "a conninfo and parameters, such as options='-c search_path=shop', or enlist your own connection with using=..."
+            )
+        release = await self._branch_limit.get().aacquire(remaining_s())
+        try:
+            branch = await self._abegin_pooled(gtid, bqual, remaining_s)
+        except BaseException:
+            release()
+            raise
+        branch.hold_permit(release)
+        return branch
+
+    async def _abegin_pooled(
+        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> AsyncPostgreSQLBranch:
+        loop = asyncio.get_running_loop()
+
+        async def begin_on(connection: DriverConnection) -> AsyncPostgreSQLBranch:
+            give_back = partial(self._give_back, connection, loop)
+            branch = AsyncPostgreSQLBranch(self, connection, gtid, bqual, remaining_s, give_back)
+            try:
+                await arun(branch.begin_gen())
+            except BaseException:
+                connection.close()
+                raise
+            return branch
+
+        if (idle := self._async_idle.take(loop)) is not None:
+            renew_lock(idle.driver)
+            try:
+                return await begin_on(idle)
+            except psycopg.OperationalError:
+                self._async_idle.clear()  # as in `PooledResource`
+                if remaining_s() <= 0:
+                    raise
+            except UsageError:
+                pass  # the application used the connection after its transaction had ended
+        driver = await psycopg.AsyncConnection.connect(self._conninfo, **self._parameters)
+        return await begin_on(PsycopgConnection(driver))
+
+    def enlist(
+        self,
+        connection: psycopg.Connection[Any],
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> PostgreSQLBranch:
+        """
+        Begin a branch on the application's connection, which is idle again when the branch has ended.
+
+        Raises:
+            UsageError: The connection is in autocommit mode or in a transaction.
+            FlavourError: It is not a blocking psycopg connection.
+        """
+        if not isinstance(connection, psycopg.Connection):
+            raise FlavourError(f"enlist() takes a psycopg.Connection, got {type(connection).__name__}")
+        return self._start(PsycopgConnection(connection), gtid, bqual, remaining_s)
+
+    async def aenlist(
+        self,
+        connection: psycopg.AsyncConnection[Any],
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> AsyncPostgreSQLBranch:
+        """Begin a branch on the application's asynchronous connection. This is the async counterpart of `enlist`."""
+        if not isinstance(connection, psycopg.AsyncConnection):
+            raise FlavourError(f"aenlist() takes a psycopg.AsyncConnection, got {type(connection).__name__}")
+        self.check_bqual(bqual)
+        branch = AsyncPostgreSQLBranch(self, PsycopgConnection(connection), gtid, bqual, remaining_s)
+        await arun(branch.begin_gen())
+        return branch
+
+    def wrap(self, connection: Any, *, is_guarded: bool = False) -> DriverConnection:
+        return PsycopgConnection(connection, is_guarded=is_guarded)
+
+    def _begin_on(
+        self, connection: DriverConnection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> PostgreSQLBranch:
+        return self._start(connection, gtid, bqual, remaining_s, partial(self._give_back, connection))
+
+    # -- connections
+
+    def _dial(self) -> DriverConnection:
+        if (connect := self._custom_connect) is None:
+            return PsycopgConnection(psycopg.connect(self._conninfo, **self._parameters))
+        return self._call_connect(lambda: PsycopgConnection(connect()), self._parameters)
+
+    def _set_up(self, connection: DriverConnection) -> None:
+        if self._configure is not None:
+            self._configure(connection.exposed)
+
+    @property
+    def _keeps_prepared_statements(self) -> bool:
+        return "prepare_threshold" in self._parameters
+
+    def _give_back(self, connection: DriverConnection, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        if connection.status != TransactionStatus.IDLE:
+            connection.close()
+        else:
+            (self._idle if loop is None else self._async_idle).give(connection, loop)

@@ -1,0 +1,233 @@
+"""
+The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
+
+The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from sqlalchemy.engine import Engine
+
+from coordlib.databases.base import Flow, Rows, sqlstate_of
+from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, TransactionStatus
+from coordlib.databases.sqlalchemy.internals import (
+    asyncpg_fileno,
+    await_only,
+    begin_asyncpg,
+    copy_from_asyncpg,
+    greenlet_spawn,
+)
+from coordlib.operations.pool import start_thread
+from coordlib.system import fork
+
+__all__ = ["BridgedPostgreSQL"]
+
+T = TypeVar("T")
+
+_COPY_ESCAPES: Final = {"N": "", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
+
+
+class BridgedPostgreSQL(PostgreSQLBase):
+    """A variant of the PostgreSQL adapter that works on the synchronous `Engine` inside a SQLAlchemy `AsyncEngine`."""
+
+    def __init__(self, name: str, engine: Engine, connect: Callable[[], Any], **options: Any) -> None:
+        super().__init__(name, engine.dialect.loaded_dbapi, **options)
+        self._engine = engine
+        self._connect_in_greenlet = connect
+
+    def run(self, flow: Flow[T]) -> T:
+        resume: Callable[[Any], Any] = flow.send
+        value = None
+        while True:
+            try:
+                yielded = resume(value)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            try:
+                resume, value = flow.send, await_only(yielded) if inspect.isawaitable(yielded) else yielded
+            except BaseException as error:  # the flow also handles cancellation
+                resume, value = flow.throw, error
+
+    def fileno(self, connection: Any) -> int:
+        """Return the file descriptor of one of the adapter's connections, or of a DBAPI connection of the engine."""
+        return (self.wrap(connection) if hasattr(connection, "driver_connection") else connection).fileno()
+
+    def wrap(self, adapted: Any, *, is_guarded: bool = False) -> DriverConnection:
+        if self._engine.dialect.driver == "asyncpg":
+            return _AsyncpgConnection(adapted)
+        with fork.importing:
+            from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+
+        return PsycopgConnection(adapted.driver_connection, is_guarded=is_guarded)
+
+    def close(self) -> None:
+        # Close on a new thread, because the caller's thread may be running an event loop.
+        start_thread(super().close, "coordlib-io").result()
+
+    def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+        work = partial(super()._run_on_own, flow)
+        if asyncio._get_running_loop() is None:
+            return work()
+        return await_only(asyncio.wrap_future(start_thread(work, "coordlib-io")))
+
+    def _dial(self) -> Any:
+        loop = asyncio.new_event_loop()
+        try:
+            # The connections of the engine's own pool belong to the application's event loop.
+            adapted = loop.run_until_complete(greenlet_spawn(self._connect_in_greenlet))
+        except Exception as error:
+            loop.close()
+            raise self._lost(f"cannot connect to {self.name!r}: {error!r}") from error
+        return _OwnConnection(self.wrap(adapted), loop, self.run)
+
+
+class _OwnConnection:
+    """
+    A blocking wrapper around an asynchronous connection, which runs in a private event loop and works from any thread.
+
+    It is used for finishing branches and for recovery. All other attributes are forwarded to the wrapped
+    `DriverConnection`.
+    """
+
+    def __init__(
+        self, inner: DriverConnection, loop: asyncio.AbstractEventLoop, run: Callable[[Flow[Any]], Any]
+    ) -> None:
+        self._inner = inner
+        self._loop = loop
+        self._run = run
+        fork.keep(self)  # a forked child shares its socket and its selector
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def execute(self, sql: str) -> Flow[Any]:
+        return self._in_loop(self._inner.execute(sql))
+
+    def commit(self) -> Flow[Any]:
+        return self._in_loop(self._inner.commit())
+
+    def _in_loop(self, flow: Flow[Any]) -> Flow[Any]:
+        return (yield self._loop.run_until_complete(greenlet_spawn(self._run, flow)))
+
+    def close(self) -> None:
+        if not self._loop.is_closed():
+            self._inner.close()
+            self._loop.run_until_complete(asyncio.sleep(0))  # asyncpg closes its socket in a callback
+            self._loop.close()
+
+
+def _parse_copy_output(output: str) -> Rows:
+    """Parse the text format of PostgreSQL's COPY. NULL becomes an empty string."""
+    unescape = partial(re.sub, r"\\(.)", lambda found: _COPY_ESCAPES[found[1]])
+    return [[unescape(value) for value in line.split("\t")] for line in output.split("\n")[:-1]]
+
+
+class _AsyncpgConnection:
+    """An implementation of `DriverConnection` for an asyncpg connection that is wrapped by SQLAlchemy."""
+
+    can_interleave = reads_from_snapshot = False
+
+    def __init__(self, adapted: Any) -> None:
+        self.driver = self.exposed = adapted.driver_connection
+        self.error_class: type[Exception] = adapted.dbapi.Error
+        self._adapted = adapted
+
+    @property
+    def status(self) -> int:
+        """
+        The connection's `TransactionStatus`.
+
+        A failed transaction is reported as INTRANS until its next statement fails.
+        """
+        if self.driver.is_closed():
+            return TransactionStatus.UNKNOWN
+        return TransactionStatus.INTRANS if self.driver.is_in_transaction() else TransactionStatus.IDLE
+
+    @property
+    def is_autocommit(self) -> bool:
+        return bool(self._adapted.autocommit)
+
+    @property
+    def is_deferrable(self) -> bool:
+        return bool(self._adapted.deferrable)
+
+    @property
+    def backend_pid(self) -> int:
+        return int(self.driver.get_server_pid())
+
+    def fileno(self) -> int:
+        if self.driver.is_closed():
+            raise self._adapted.dbapi.OperationalError("the connection is closed")
+        return asyncpg_fileno(self.driver)
+
+    def close(self) -> None:
+        with suppress(RuntimeError):  # its event loop is closed
+            self.driver.terminate()
+
+    def disable_prepared_statements(self) -> None:
+        """Do nothing, because asyncpg's prepared statements can only be turned off in the engine's options."""
+
+    def observe(self, observer: Callable[[bytes], None] | None) -> None:
+        """Do nothing, because asyncpg is only used through SQLAlchemy, which reports the statements itself."""
+
+    def execute(self, sql: str) -> Flow[Rows]:
+        with self._translating_errors():
+            rows: Rows = yield self._exchange(sql)
+            return rows
+
+    async def _exchange(self, sql: str) -> Rows:
+        earlier, separator, last = sql.rpartition("; ")
+        if last.startswith("SELECT"):
+            # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except COPY's.
+            output = await copy_from_asyncpg(self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT")
+            return _parse_copy_output(output)
+        if sql.startswith("SHOW"):
+            statement = await self.driver.prepare(sql, name="")  # an unnamed statement leaves nothing behind
+            return [[await statement.fetchval()]]
+        await self.driver.execute(sql)
+        return []
+
+    def begin(self, sql: str) -> Flow[Rows]:
+        with self._translating_errors():
+            yield begin_asyncpg(self._adapted)
+        return (yield from self.execute(sql))
+
+    def prepare(self, sql: str) -> Flow[None]:
+        # Neither SQLAlchemy nor asyncpg notices that the transaction has ended, so give them an empty one to roll back.
+        with self._translating_errors():
+            yield self.driver.execute(f"{sql}; BEGIN")
+        try:
+            yield from self.rollback()
+        except self.error_class:
+            self.close()
+
+    def commit(self) -> Flow[None]:
+        with self._translating_errors():
+            yield self._adapted.commit()
+
+    def rollback(self) -> Flow[None]:
+        with self._translating_errors():
+            yield self._adapted.rollback()
+            # If SQLAlchemy had already rolled back, it has sent nothing this time.
+            if self.driver.is_in_transaction():
+                yield self.driver.execute("ROLLBACK")
+
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            sqlstate = sqlstate_of(error)
+            if not sqlstate or sqlstate.startswith(("08", "57P")):
+                self.close()  # asyncpg may not have noticed yet that the server is gone
+                raise self._adapted.dbapi.OperationalError(str(error)) from error
+            self._adapted._handle_exception(error)  # raises the same DB-API exception as a cursor would

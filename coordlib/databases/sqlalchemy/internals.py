@@ -1,0 +1,240 @@
+"""Everything that depends on the internals of SQLAlchemy, and of the asyncpg connections inside its wrappers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Protocol
+
+from coordlib.databases.base import missing_driver
+
+try:
+    from sqlalchemy.engine import Connection, Dialect, Engine
+except ImportError as exc:  # pragma: no cover - the test environment has it
+    raise missing_driver("coordlib.databases.sqlalchemy", "SQLAlchemy 2", "sqlalchemy") from exc
+from sqlalchemy import event
+from sqlalchemy.orm import InstanceState, Session, make_transient
+from sqlalchemy.pool import NullPool, Pool, PoolResetState
+from sqlalchemy.util import await_only, greenlet_spawn
+
+__all__ = [
+    "Connector",
+    "apply_options",
+    "asyncpg_fileno",
+    "await_only",
+    "begin_asyncpg",
+    "can_block",
+    "close",
+    "connect_outside_pool",
+    "connecting_through",
+    "connections_of",
+    "copy_from_asyncpg",
+    "greenlet_spawn",
+    "has_custom_connections",
+    "intercept_connecting",
+    "intercept_options",
+    "replay_checkout",
+    "undo_change",
+    "undo_insert",
+    "watch_changes",
+]
+
+
+def connections_of(session: Session) -> set[Connection]:
+    """Return the connections that `session` has acquired for its current transaction."""
+    transaction = session.get_transaction()
+    return set() if transaction is None else {each for each, *_ in list(transaction._connections.values())}
+
+
+def watch_changes(before_change: Callable[[Session], object]) -> None:
+    """Call `before_change` whenever an object in any session is modified or deleted. Sessions have no event for that."""
+    modify, delete = InstanceState._modified_event, Session._delete_impl
+
+    def report_and_modify(state: InstanceState[Any], *arguments: Any, **options: Any) -> None:
+        if state.session_id and (session := state.session) is not None:
+            before_change(session)
+        modify(state, *arguments, **options)
+
+    def report_and_delete(session: Session, *arguments: Any, **options: Any) -> None:
+        before_change(session)
+        delete(session, *arguments, **options)
+
+    InstanceState._modified_event = report_and_modify  # type: ignore[method-assign, assignment]
+    Session._delete_impl = report_and_delete  # type: ignore[method-assign, assignment]
+
+
+def undo_insert(state: InstanceState[Any], *, has_its_values: bool) -> None:
+    """Make an object whose row was rolled back transient again, or else make sessions refuse it as they do a deleted one."""
+    if state.key is None or (instance := state.obj()) is None:
+        return
+    if (session := state.session) is not None:
+        session._expunge_states([state])
+    if has_its_values and not state.expired:
+        make_transient(instance)
+    else:
+        state._deleted = True  # inserting it again would lose the attributes that commit() has expired
+
+
+def undo_change(state: InstanceState[Any], session: Session | None) -> None:
+    """Expire a detached object whose update or deletion was rolled back, and return a deleted one to `session`."""
+    if not state.detached or state.key is None:
+        return
+    state._expire(state.dict, set())
+    was_deleted, state._deleted = state._deleted, False
+    if was_deleted and session is not None and session.autobegin and state.key not in session.identity_map:
+        session._update_impl(state)
+
+
+def close(pooled: Any, *, is_rolled_back: bool) -> None:
+    """Return a connection to its pool, which rolls it back unless that has already happened."""
+    pooled._close_special(transaction_reset=is_rolled_back)
+
+
+def replay_checkout(pool: Pool, checkout: Any) -> None:
+    """Call the pool's listeners as if the connection were returned and checked out again. They run their SQL on `checkout`."""
+    record = checkout._connection_record
+    state = PoolResetState(transaction_was_reset=False, terminate_only=False, asyncio_safe=True)
+    pool.dispatch.reset(checkout, record, state)
+    checkout.rollback()
+    pool.dispatch.checkin(checkout, record)
+    pool.dispatch.checkout(checkout, record, checkout)
+
+
+# --- options of database transactions ---------------------------------------------------------------------
+
+
+def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str, Any]], bool]) -> None:
+    """
+    Offer the execution options that configure database transactions, such as the isolation level, to `set_options`.
+
+    If that function returns True, it is responsible for them, and SQLAlchemy leaves the driver's connection alone.
+    """
+    original, kinds = dialect._set_connection_characteristics, dialect.connection_characteristics
+
+    def intercept(connection: Connection, given: dict[str, Any]) -> None:
+        options = {name: value for name, value in given.items() if kinds[name].transactional}
+        if "isolation_level" in options:
+            options["isolation_level"] = options["isolation_level"].replace("_", " ").upper()
+        is_too_late = options and connection.in_transaction()  # SQLAlchemy raises its own error for that
+        if is_too_late or not set_options(connection, options):
+            original(connection, given)
+        else:
+            for name in given.keys() - options.keys():
+                kinds[name].set_connection_characteristic(dialect, connection, None, given[name])
+
+    dialect._set_connection_characteristics = intercept
+
+
+def apply_options(dialect: Any, pooled: Any, options: dict[str, Any]) -> None:
+    """Configure a pooled connection with the options from `intercept_options`, until it returns to its pool."""
+    for name, value in options.items():
+        kind = dialect.connection_characteristics[name]
+        kind.set_characteristic(dialect, pooled.dbapi_connection, value)
+        pooled._connection_record.finalize_callback.append(partial(kind.reset_characteristic, dialect))
+
+
+# --- opening connections ----------------------------------------------------------------------------------
+
+
+class Connector(Protocol):
+    """The wrappers that put a time limit on opening and checking an engine's connections."""
+
+    def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+        """Call the driver's `connect` function. This happens after the listeners of `do_connect`."""
+
+    def create(self, creator: Callable[[], Any]) -> Any:
+        """Call the application's own `creator`."""
+
+    def pinging(self, connection: Any) -> AbstractContextManager[None]:
+        """Return a context manager for the check of `pool_pre_ping` on a DB-API connection."""
+
+
+_connector: ContextVar[Connector | None] = ContextVar("coordlib_connector", default=None)
+
+
+@contextmanager
+def connecting_through(connector: Connector) -> Iterator[None]:
+    """Use `connector` for the checkouts in this block. The engine must have been passed to `intercept_connecting`."""
+    token = _connector.set(connector)
+    try:
+        yield
+    finally:
+        _connector.reset(token)
+
+
+def has_custom_connections(engine: Engine) -> bool:
+    """Return True if the application's own code takes part in opening the engine's connections."""
+    functions = [engine.pool._creator, *engine.pool.dispatch.connect, *engine.dialect.dispatch.do_connect]
+    return not all(getattr(each, "__module__", "").startswith("sqlalchemy.") for each in functions)
+
+
+def connect_outside_pool(engine: Engine) -> Any:
+    """Open a DB-API connection with the engine's settings and `connect` listeners."""
+    pool = NullPool(engine.pool._creator, dialect=engine.dialect)
+    for listener in list(engine.pool.dispatch.connect):
+        # A one-time listener initialises the dialect. If it ran here, the application's first session would not wait for it.
+        if not getattr(listener, "__qualname__", "").startswith("only_once."):
+            event.listen(pool, "connect", partial(listener))
+    pooled = pool.connect()
+    pooled.detach()
+    return pooled.dbapi_connection
+
+
+def intercept_connecting(engine: Engine) -> None:
+    """Install the hooks for `connecting_through`, which have no effect outside such a block."""
+    dialect: Dialect = engine.dialect
+    dial, ping, creator = dialect.connect, dialect.do_ping, engine.pool._invoke_creator
+
+    def connect(*arguments: Any, **parameters: Any) -> Any:
+        if (connector := _connector.get()) is None:
+            return dial(*arguments, **parameters)
+        return connector.dial(partial(dial, *arguments), **parameters)
+
+    def do_ping(connection: Any) -> bool:
+        if (connector := _connector.get()) is None:
+            return ping(connection)
+        with connector.pinging(connection):
+            return ping(connection)
+
+    def create(connection_record: Any) -> Any:
+        if (connector := _connector.get()) is None:
+            return creator(connection_record)
+        return connector.create(partial(creator, connection_record))
+
+    vars(dialect).update(connect=connect, do_ping=do_ping)
+    if getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create":
+        engine.pool._creator = create  # type: ignore[assignment]  # the pool requires this parameter name
+
+
+# --- asynchronous engines ---------------------------------------------------------------------------------
+
+
+def can_block(engine: Engine) -> bool:
+    """Return True if the caller can use the engine's blocking interface. An asynchronous engine needs `greenlet_spawn`."""
+    if not engine.dialect.is_async:
+        return True
+    from greenlet import getcurrent  # only asynchronous engines need this package
+
+    return getcurrent().parent is not None
+
+
+def begin_asyncpg(adapted: Any) -> Any:
+    """Return an awaitable that begins a transaction at the engine's isolation level, as the first statement would."""
+    return adapted._start_transaction()
+
+
+async def copy_from_asyncpg(connection: Any, sql: str) -> str:
+    """Run statements that end with COPY TO STDOUT, and return its output. The public methods accept no other statements."""
+    output = bytearray()
+
+    async def collect(chunk: bytes) -> None:
+        output.extend(chunk)
+
+    await connection._copy_out(sql, collect, None)
+    return output.decode(errors="replace")
+
+
+def asyncpg_fileno(connection: Any) -> int:
+    return int(connection._transport.get_extra_info("socket").fileno())

@@ -1,0 +1,479 @@
+"""
+SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and MariaDB (PyMySQL).
+
+The adapter attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a transaction,
+all sessions share one connection, on which a branch of the PostgreSQL or MariaDB adapter is open. Their `commit()` only moves a
+savepoint forward, and the commit protocol decides the fate of everything before that savepoint.
+
+This module has the resources and their branches. From the top down, the other layers are:
+
+* `sessions`, which looks after the objects that sessions hold in memory;
+* `pool`, which directs each checkout to the caller's transaction;
+* `sharing`, which decides whose turn it is on the shared connection;
+* `savepoints`, which has the SQL for each database, and `statements`, which classifies the application's SQL.
+
+An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in the same
+way on the connections of `bridges`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
+
+from coordlib.databases.base import CONNECT_S, LoopBranch, ResourceBase, sqlstate_of
+from coordlib.databases.orm import (
+    CurrentTransaction,
+    Ending,
+    OrmBranch,
+    TransactionFinder,
+    connect_within,
+    make_adapter,
+    watching_if_open,
+)
+from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.internals import await_only, greenlet_spawn
+from coordlib.databases.sqlalchemy.pool import RegisteredEngine
+from coordlib.databases.sqlalchemy.savepoints import MariaDBSavepoint, PostgreSQLSavepoint, Savepoint
+from coordlib.databases.sqlalchemy.sessions import EnlistedSession, SessionListeners, listen_to_sessions
+from coordlib.databases.sqlalchemy.sharing import SharedConnection
+from coordlib.databases.sqlalchemy.statements import Statement
+from coordlib.databases.watchdog import connect_in_time
+from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
+from coordlib.operations.parallel import Stages
+from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
+
+# isort: split
+from sqlalchemy.engine import Engine
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session
+
+if TYPE_CHECKING:  # it needs greenlet, which blocking applications may lack
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+
+__all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemyBranch"]
+
+_SAVEPOINT_IS_GONE: Final = (
+    "25P01",
+    "3B001",
+)  # PostgreSQL's no_active_sql_transaction and invalid_savepoint_specification
+
+
+class _EngineResource(ResourceBase):
+    """
+    The base class of `SQLAlchemy` and `AsyncSQLAlchemy`.
+
+    Attributes:
+        sync_engine: The engine, or the blocking `Engine` inside an `AsyncEngine`.
+    """
+
+    _DRIVERS: ClassVar[tuple[str, ...]]
+    _OPTIONS: ClassVar[set[str]]
+
+    listeners: SessionListeners
+
+    def __init__(
+        self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: dict[str, Any]
+    ) -> None:
+        super().__init__(name)
+        if others := sorted(options.keys() - self._OPTIONS):
+            raise ConfigError(
+                f"{name!r} does not take {', '.join(others)}: it uses the engine's connections, so configure the engine"
+            )
+        if type(connect_timeout) is not int or connect_timeout < 1:
+            raise ConfigError(
+                f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}"
+            )
+        self.sync_engine = engine
+        self.early_listeners = early_listeners
+        self._connect_timeout = connect_timeout
+        self._driver = f"{engine.dialect.name}+{engine.dialect.driver}"
+        # Any other engine, such as SQLite in the application's tests, still works outside transactions.
+        self._adapter: Any = self._make_adapter(options) if self._driver in self._DRIVERS else None
+
+    # -- implemented by the sync and async subclasses
+
+    def _make_adapter(self, options: dict[str, Any]) -> Any:
+        raise NotImplementedError
+
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        """Call the engine's `creator`, and raise `TimeoutError` if it takes longer than `connect_timeout`."""
+        raise NotImplementedError
+
+    def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
+        """Enlist the resource in `transaction` if necessary, and return the connection of its branch."""
+        raise NotImplementedError
+
+    def open_session(self, **options: Any) -> Any:
+        """Return a new session for `Transaction.enlist`. The options are those of `EnlistedSession`."""
+        raise NotImplementedError
+
+    # -- the resource
+
+    def attach(self, finder: TransactionFinder) -> None:
+        """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
+        self.listeners = listen_to_sessions(finder.innermost)
+        (RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)).add(
+            finder, self
+        )
+
+    def open(self, cluster: bytes) -> None:
+        super().open(cluster)
+        if self._adapter is not None:
+            self._adapter.open(cluster)
+
+    def rely_on(self, successor: object) -> bool:
+        """Leave recovery to the resource that has replaced this one. Return False if it may be for another database."""
+        url = self.sync_engine.url
+        if not (isinstance(successor, _EngineResource) and url.database and successor.sync_engine.url == url):
+            return False
+        if self._cluster != successor.cluster:
+            self.open(successor.cluster)
+        return True
+
+    def close(self) -> None:
+        """Close the resource's own connections. The engine's pool is left alone."""
+        if self._adapter is not None:
+            self._adapter.close()
+
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return True if `error`, or the driver's error that it wraps, is a conflict after which a retry may succeed."""
+        return self._adapter is not None and bool(self._adapter.is_conflict(error))
+
+    def prepared(self) -> list[PreparedBranch]:
+        return [] if self._adapter is None else list(self._adapter.prepared())
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        self.check_driver()
+        finish: Finish = self._adapter.finish(branch, commit)
+        return finish
+
+    def check_driver(self) -> None:
+        if self._adapter is None:
+            raise ConfigError(
+                f"the engine of {self.name!r} uses {self._driver}, so it works only outside transactions. Two-phase commit "
+                f"needs one of {', '.join(self._DRIVERS)}"
+            )
+
+    def enlist(self, *arguments: object) -> NoReturn:
+        """Raise `UsageError`, because the application's own sessions need no enlisting."""
+        raise UsageError(
+            f"every session of {self.name!r} takes part in the transaction automatically. Remove the call of "
+            "enlist(using=...), and call the session's commit() inside the transaction"
+        )
+
+    aenlist = enlist
+
+    # -- the engine's connections
+
+    def savepoint_on(self, connection: Any) -> Savepoint:
+        if self.sync_engine.dialect.name == "postgresql":
+            return PostgreSQLSavepoint(self._adapter, connection)
+        return MariaDBSavepoint(self._adapter, connection)
+
+    def _connect_outside_pool(self) -> Any:
+        """Open a DB-API connection for finishing branches, which must not wait for the engine's pool."""
+        with internals.connecting_through(self):
+            return internals.connect_outside_pool(self.sync_engine)
+
+    def dial(self, connect: Callable[..., Any], /, **parameters: Any) -> Any:
+        return connect_within(self._connect_timeout, self.sync_engine.dialect.driver, connect, **parameters)
+
+    def create(self, creator: Callable[[], Any]) -> Any:
+        try:
+            return self._call_creator(creator)
+        except TimeoutError as error:
+            message = f"connecting to {self.name!r} timed out (connect_timeout={self._connect_timeout})"
+            raise self.sync_engine.dialect.loaded_dbapi.OperationalError(message) from error
+
+    def pinging(self, connection: object) -> AbstractContextManager[None]:
+        return watching_if_open(partial(self._adapter.fileno, connection), self._connect_timeout)
+
+
+class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
+    """
+    A resource that makes every session and connection of a SQLAlchemy engine take part in the current transaction.
+
+    Inside a transaction, `commit()` is provisional: the rows become visible when the transaction commits, and are undone if it
+    aborts. Outside a transaction, the engine works as before::
+
+        cluster.resource(SQLAlchemy("orders", engine))
+        with cluster.transaction(), Session(engine) as session:
+            session.add(Order(number="o-1"))
+            session.commit()
+
+    `Transaction.enlist` returns a new `Session`, which is committed and closed at the end of the block.
+
+    Args:
+        name: The name of the resource, which must be the same in every process that uses this database.
+        engine: An engine for PostgreSQL with psycopg or psycopg2, or for MariaDB with PyMySQL. Any other engine raises
+            `ConfigError` when it is used inside a transaction.
+        early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should pass
+            their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises `UsageError`.
+        connect_timeout: The number of seconds that the engine may take to connect inside a transaction, unless its URL or
+            `connect_args` set a timeout. It also limits `pool_pre_ping` and a `creator`, which then runs on another thread.
+        options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
+
+    Raises:
+        ConfigError: An option is unknown or invalid.
+    """
+
+    _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mariadb+pymysql", "mysql+pymysql")
+    _OPTIONS = {"is_durable", "has_markers", "idle_max"}
+
+    def __init__(
+        self,
+        name: str,
+        engine: Engine,
+        *,
+        early_listeners: bool = False,
+        connect_timeout: int = CONNECT_S,
+        **options: Any,
+    ) -> None:
+        if not isinstance(engine, Engine):
+            raise FlavourError(
+                f"resource {name!r} takes an Engine, got {type(engine).__name__}; for an AsyncEngine use AsyncSQLAlchemy"
+            )
+        self.engine = engine
+        super().__init__(name, engine, connect_timeout, early_listeners, options)
+
+    def _make_adapter(self, options: dict[str, Any]) -> Any:
+        return make_adapter(self.engine.dialect.driver, self.name, self._connect_outside_pool, **options)
+
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        return connect_in_time(creator, lambda late: late.close(), self._connect_timeout)
+
+    def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
+        branch: SQLAlchemyBranch = transaction.branch_in(self)
+        return branch.connection
+
+    def open_session(self, **options: Any) -> Session:
+        return EnlistedSession(bind=self.engine, **options)
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLAlchemyBranch:
+        """Begin a branch, which takes a connection from the engine's pool when a session first needs one."""
+        lock = threading.RLock()
+        return SQLAlchemyBranch(self, lambda: lock, gtid, bqual, remaining_s)
+
+
+class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
+    """
+    The asynchronous counterpart of `SQLAlchemy`, for an `AsyncEngine`.
+
+    For example::
+
+        cluster.resource(AsyncSQLAlchemy("orders", engine))
+        async with cluster.transaction(), AsyncSession(engine) as session:
+            session.add(Order(number="o-1"))
+            await session.commit()
+
+    For recovery, the resource opens additional connections with the engine's settings, each in a separate event loop.
+
+    Args:
+        engine: An engine for PostgreSQL with psycopg or asyncpg.
+        options: `is_durable` and `idle_max`, as for `PostgreSQL`.
+    """
+
+    _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
+    _OPTIONS = {"is_durable", "idle_max"}
+
+    def __init__(
+        self,
+        name: str,
+        engine: AsyncEngine,
+        *,
+        early_listeners: bool = False,
+        connect_timeout: int = CONNECT_S,
+        **options: Any,
+    ) -> None:
+        if not hasattr(engine, "sync_engine"):
+            raise FlavourError(
+                f"resource {name!r} takes an AsyncEngine, got {type(engine).__name__}; for an Engine use SQLAlchemy"
+            )
+        self.engine = engine
+        super().__init__(name, engine.sync_engine, connect_timeout, early_listeners, options)
+
+    def _make_adapter(self, options: dict[str, Any]) -> Any:
+        from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL
+
+        return BridgedPostgreSQL(self.name, self.sync_engine, self._connect_outside_pool, **options)
+
+    def _call_creator(self, creator: Callable[[], Any]) -> Any:
+        return await_only(asyncio.wait_for(greenlet_spawn(creator), self._connect_timeout))
+
+    def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
+        if transaction.blocks_event_loop:
+            self.begin()
+        branch: SQLAlchemyBranch = await_only(transaction.abranch_in(self))
+        return branch.connection
+
+    def open_session(self, **options: Any) -> AsyncSession:
+        from sqlalchemy.ext.asyncio import AsyncSession
+
+        return AsyncSession(self.engine, sync_session_class=EnlistedSession, **options)
+
+    def begin(self, *arguments: object) -> NoReturn:
+        """Raise `FlavourError`, because an asynchronous resource must be used through `abegin`."""
+        raise FlavourError(
+            f"{self.name!r} is asynchronous: use it in `async with cluster.transaction()` of an AsyncCluster"
+        )
+
+    async def abegin(
+        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> AsyncSQLAlchemyBranch:
+        """Begin a branch in the running event loop. See `SQLAlchemy.begin`."""
+        branch = SQLAlchemyBranch(self, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
+        return AsyncSQLAlchemyBranch(branch, remaining_s)
+
+
+@contextmanager
+def _holding(lock: asyncio.Lock) -> Iterator[None]:
+    await_only(lock.acquire())
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+class SQLAlchemyBranch(OrmBranch[_EngineResource]):
+    """
+    A transaction branch on a connection from an engine's pool.
+
+    Attributes:
+        connection: The connection, which the sessions of the transaction share.
+    """
+
+    def __init__(
+        self,
+        resource: _EngineResource,
+        lock: Callable[[], AbstractContextManager[object]],
+        gtid: bytes,
+        bqual: bytes,
+        remaining_s: Callable[[], float],
+    ) -> None:
+        resource.check_driver()
+        super().__init__(resource, gtid, bqual, remaining_s)
+        self.connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_on)
+        self._enlisted: Any = None  # the Session or AsyncSession for `Transaction.enlist`
+
+    def _begin_on(self, savepoint: Savepoint, first: Statement) -> object:
+        self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
+        return self._branch
+
+    # -- the session for `Transaction.enlist`
+
+    def session_for(self, transaction: CurrentTransaction) -> Any:
+        if self._enlisted is None:
+            self._enlisted = self.resource.open_session(refuse=self.connection.refuse)
+        self.resource.listeners.assign(self._session, transaction)
+        return self._enlisted
+
+    @property
+    def _session(self) -> Session:
+        session: Session = getattr(self._enlisted, "sync_session", self._enlisted)
+        return session
+
+    @property
+    def needs_flush(self) -> bool:
+        return (
+            self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
+        )
+
+    def flush(self) -> None:
+        if self._session.is_active:
+            self._session.commit()
+        else:
+            self.connection.refuse("a flush has failed, and the session was not rolled back")
+
+    # -- advisory locks
+
+    def has_written(self) -> bool:
+        if self.needs_flush and (self._session.new or self._session.dirty or self._session.deleted):
+            return True
+        return not internals.can_block(self.resource.sync_engine) or super().has_written()
+
+    def keep_advisory_locks(self) -> bool:
+        self.connection.note_kept_lock()
+        return super().keep_advisory_locks()
+
+    # -- the commit protocol
+
+    @property
+    def has_unfinished_work(self) -> bool:
+        return self.connection.has_unfinished_work and not self.needs_flush
+
+    def in_stages(self, method: str) -> Stages | None:
+        # Dealing with a session that is still open takes further round trips.
+        return super().in_stages(method) if self.connection.is_idle else None
+
+    def rollback(self) -> None:
+        with self.connection.lock():  # another thread or task may still be running a statement
+            super().rollback()
+
+    def _check(self) -> None:
+        with self.connection.lock():
+            self.connection.before_vote()
+        if (cause := self.connection.failure) is None:
+            return
+        name = self.resource.name
+        failed = BranchFailed(f"the branch in {name!r} was rolled back: {cause}")
+        if (
+            sqlstate_of(cause) in _SAVEPOINT_IS_GONE
+        ):  # TransactionAborted would claim that nothing has happened
+            failed.for_caller = HeuristicOutcome(
+                f"the transaction is aborted, but the application committed or rolled back on the driver's connection to "
+                f"{name!r}, and what it committed stays committed",
+                gtid=self.gtid,
+                branches=[self.bqual.hex()],
+            )
+        raise failed from cause
+
+    def _integrity_error(self, cause: BaseException) -> Exception:
+        return IntegrityError(None, None, cause)
+
+    def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
+        try:
+            if self._enlisted is not None:
+                Session.close(self._session)
+        finally:
+            self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
+
+
+class AsyncSQLAlchemyBranch(LoopBranch):
+    """A wrapper that runs a `SQLAlchemyBranch` in SQLAlchemy's greenlets, and forwards all other attributes to it."""
+
+    def __init__(self, branch: SQLAlchemyBranch, remaining_s: Callable[[], float]) -> None:
+        self._blocking = branch
+        self._remaining_s = remaining_s
+        self._loop = asyncio.get_running_loop()
+
+    def __repr__(self) -> str:
+        return repr(self._blocking)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._blocking, name)
+
+    def flush(self) -> None:
+        self._wait("aflush")
+
+    async def aflush(self) -> None:
+        await greenlet_spawn(self._blocking.flush)
+
+    async def ahas_snapshot(self) -> bool:
+        return await greenlet_spawn(self._blocking.has_snapshot)
+
+    async def aprepare(self) -> Vote:
+        return await greenlet_spawn(self._blocking.prepare)
+
+    async def acommit_one_phase(self) -> None:
+        await greenlet_spawn(self._blocking.commit_one_phase)
+
+    async def acommit(self) -> None:
+        await greenlet_spawn(self._blocking.commit)
+
+    async def arollback(self) -> None:
+        await greenlet_spawn(self._blocking.rollback)

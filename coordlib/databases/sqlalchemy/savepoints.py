@@ -1,0 +1,372 @@
+"""
+Provisional commits: the SQL that imitates COMMIT and ROLLBACK inside a branch.
+
+One savepoint separates the work that the application has committed from the work that it has not. A commit moves the savepoint
+forward, and a rollback returns to it. A real COMMIT in PostgreSQL also checks deferred constraints and ends local settings, so
+a provisional commit does the same.
+
+Invariant: a statement runs with the search path and the role that it would have had after real commits, or it is refused.
+Settings that appear in the text of a statement are restored. If a stored function changes one of those two, the server does not
+reveal whether the change is local, so no statement may follow the next commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar, Final, Protocol
+
+from coordlib.databases.base import Rows
+from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
+from coordlib.databases.sqlalchemy.statements import Effect, Statement
+from coordlib.errors import UsageError
+
+__all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
+
+_SET: Final = "SAVEPOINT coordlib"
+_MOVE: Final = f"RELEASE SAVEPOINT coordlib; {_SET}"
+_UNDO: Final = "ROLLBACK TO SAVEPOINT coordlib"
+# Only a rollback can restore the mode of each constraint.
+_CHECK_CONSTRAINTS: Final = (
+    "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
+)
+_IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user, session_user)"
+# Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
+_STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
+_STORED_IDENTITY: Final = "current_setting('coordlib.identity')"
+_IDENTITY_SETTINGS: Final = ("search_path", "role", "session_authorization")
+# A savepoint gets a transaction id of its own when it first changes or locks a row.
+_HAS_NEW_WRITES: Final = (
+    "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
+    "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
+)
+_EARLIER_WORK: Final = (
+    "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation')"
+)
+_IS_CUSTOMIZED: Final = (
+    "SELECT (setting <> reset_val OR current_user <> session_user)::text "
+    "FROM pg_settings WHERE name = 'search_path'"
+)
+_HAS_DEFERRED_TRIGGERS: Final = (
+    "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
+)
+
+_LOCKS: Final = Effect.LOCKS | Effect.ADVISORY_LOCK
+_NEEDS_PLAIN_BEGIN: Final = Effect.UNDOES | Effect.SETS_TRANSACTION | Effect.LOCKS_TABLE  # see `before`
+
+_UNKNOWN_SETTINGS: Final = (
+    "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), because they "
+    "were changed by a stored function, under a computed name, or before the transaction began. Change them inside the "
+    "transaction, with SET, SET LOCAL or set_config()"
+)
+
+
+class Savepoint(Protocol):
+    """
+    The moving savepoint on one DB-API connection. Its methods raise the driver's errors.
+
+    Attributes:
+        EXCLUSIVE: The effects, in addition to the usual ones, that make it unsafe for another session to use the connection.
+    """
+
+    EXCLUSIVE: ClassVar[Effect]
+
+    @property
+    def is_in_transaction(self) -> bool: ...
+
+    def read_tenant(self) -> object:
+        """Return a value that identifies the connection's database, schema and role."""
+
+    def inspect(self, effects: Effect) -> Effect:
+        """Return the effects of the connection's earlier use, given those that the text of its statements has shown."""
+
+    def adopt(self, effects: Effect) -> None:
+        """Prepare to take over a database transaction that has had these effects, none of which is a write."""
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+        """Begin the adapter's branch on the connection, and return it. The next call of `before` must be for `first`."""
+
+    def before(self, statement: Statement) -> None:
+        """Prepare for one of the application's statements. Raise `UsageError` if its settings could be wrong."""
+
+    def has_new_writes(self) -> bool:
+        """Return False if it is certain that nothing has been written since the savepoint."""
+
+    def commit(self, effects: Effect) -> None:
+        """Move the savepoint past statements that had these effects. After an error, call `rollback`."""
+
+    def rollback(self, *, is_urgent: bool) -> None:
+        """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
+
+    def before_vote(self) -> None:
+        """Raise `UsageError` if the real commit could have other effects than the provisional commits should have had."""
+
+    def is_reusable(self, *, is_rolled_back: bool) -> bool:
+        """Return True if the connection has the settings that the application expects, now that the branch has ended."""
+
+
+class PostgreSQLSavepoint:
+    """The `Savepoint` of a PostgreSQL connection. It is set in the same message as BEGIN, and moved in a single message."""
+
+    EXCLUSIVE: ClassVar[Effect] = Effect.NONE
+
+    def __init__(self, adapter: PostgreSQLBase, connection: Any) -> None:
+        self._adapter = adapter
+        self._dbapi_connection = connection
+        self._connection = adapter.wrap(connection)
+        self._branch: Any = None
+        self._is_set = False
+        self._owes_rollback = False
+        self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
+        self._identity = ""  # the expected search path and role, or "" if they have to be read again
+        self._changes = _SettingChanges()
+        self._committed = Effect.NONE
+        self._has_switched_tenant = False
+        self._has_unsafe_triggers = False
+        self._has_earlier_settings = False  # they precede the savepoint, so nothing can undo them
+        self._has_unknown_settings = False
+
+    @property
+    def is_in_transaction(self) -> bool:
+        return self._connection.status != TransactionStatus.IDLE
+
+    def read_tenant(self) -> object:
+        return self._run(f"SELECT current_database()::text, {_IDENTITY}")
+
+    def inspect(self, effects: Effect) -> Effect:
+        found = effects & ~Effect.CHANGES
+        if effects & Effect.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
+            found |= Effect.SETS_SESSION
+        if self.is_in_transaction:
+            transaction_id, isolation = self._run(_EARLIER_WORK)
+            if transaction_id:
+                found |= Effect.WRITES
+            if isolation != "read committed":
+                found |= Effect.SETS_TRANSACTION
+        return found
+
+    def adopt(self, effects: Effect) -> None:
+        self._has_earlier_settings = bool(effects & Effect.SETS) and self.is_in_transaction
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+        sql = "" if first.effects & _NEEDS_PLAIN_BEGIN else self._preamble(first)
+        self._branch, self._prefetched = self._adapter.enlist_managed(
+            self._dbapi_connection, gtid, bqual, remaining_s, sql
+        )
+        return self._branch
+
+    def _preamble(self, statement: Statement) -> str:
+        """Return the SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
+        values = [f"quote_nullable(current_setting('{name}', true))" for name, _ in statement.settings]
+        query = f"SELECT {', '.join([_IDENTITY, *values])}"
+        return query if self._is_set else f"{_SET}; {query}"
+
+    def before(self, statement: Statement) -> None:
+        if self._has_unknown_settings:
+            raise UsageError(_UNKNOWN_SETTINGS)
+        if self._owes_rollback:
+            self.rollback(is_urgent=True)
+        if statement.effects & Effect.UNDOES:
+            self._changes.note_partial_rollback()
+            return  # the transaction may have failed, in which case it accepts no other statement
+        if not self._is_set and statement.effects == Effect.READS | Effect.SETS_TRANSACTION:
+            return  # the isolation level cannot be changed inside a savepoint
+        if not self._is_set and statement.effects == Effect.READS | Effect.LOCKS_TABLE:
+            self._run(_SET)  # a query would take the snapshot before the lock is granted
+            self._is_set = True
+            return
+        if self._identity and not statement.settings:
+            return
+        identity, *values = (
+            self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
+        )
+        self._is_set = True
+        self._changes.is_uncertain |= self._identity not in ("", identity)
+        self._changes.note(statement, values)
+        self._identity = "" if any(name in _IDENTITY_SETTINGS for name, _ in statement.settings) else identity
+
+    def has_new_writes(self) -> bool:
+        return self._run(_HAS_NEW_WRITES) == ["true"]
+
+    def commit(self, effects: Effect) -> None:
+        self._has_unknown_settings |= self._has_earlier_settings
+        if not self._is_set:
+            return
+        changes = self._changes
+        committed = self._committed | effects
+        has_switched = self._has_switched_tenant or (
+            bool(committed & Effect.CHANGES) and changes.may_select_tenant
+        )
+        restorations = ", ".join(changes.restorations())
+        identity, has_triggers = self._run(
+            _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
+            # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
+            # evaluated from left to right, so the stored identity is the one from before.
+            f"{_STORE_IDENTITY}, {restorations}" if restorations else "",
+            _MOVE,
+            f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, {_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
+        )
+        self._has_unknown_settings |= changes.is_uncertain or self._identity not in ("", identity)
+        self._committed, self._has_switched_tenant = committed, has_switched
+        self._has_unsafe_triggers = has_triggers == "true"
+        self._forget_changes()
+
+    def rollback(self, *, is_urgent: bool) -> None:
+        self._has_unknown_settings |= self._has_earlier_settings
+        self._owes_rollback = self._is_set and not is_urgent
+        if self._is_set and is_urgent:
+            self._run(_UNDO)
+            self._forget_changes()
+
+    def _forget_changes(self) -> None:
+        if self._changes.may_select_tenant:
+            self._identity = ""
+        self._changes = _SettingChanges()
+
+    def before_vote(self) -> None:
+        if self._owes_rollback:
+            self._branch.defer(_UNDO)
+        if self._has_unsafe_triggers:
+            raise UsageError(
+                "the database has deferred constraint triggers, which would run without the search path, role or variables "
+                "that the session had when it committed. Make those triggers immediate"
+            )
+
+    def is_reusable(self, *, is_rolled_back: bool) -> bool:
+        has_lost_settings = is_rolled_back and bool(self._committed & Effect.SETS_SESSION)
+        return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
+
+    def _run(self, *statements: str) -> list[str]:
+        """Run the statements that are not empty, and return the row that the last one selects."""
+        rows = self._adapter.run(self._connection.execute("; ".join(filter(None, statements))))
+        return rows[0] if rows else []
+
+
+class _SettingChanges:
+    """
+    The PostgreSQL settings that have been changed since the savepoint.
+
+    Attributes:
+        is_uncertain: Whether it is unknown which values a real commit would leave.
+    """
+
+    def __init__(self) -> None:
+        self.is_uncertain = False
+        self._earlier_values: dict[
+            str, str
+        ] = {}  # as SQL literals, for the settings that end with the transaction
+        self._local_names: set[str] = set()
+        self._session_names: set[str] = set()
+
+    @property
+    def may_select_tenant(self) -> bool:
+        """Whether the search path, the role or one of the application's own variables has been changed."""
+        return any(
+            name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names
+        )
+
+    def note(self, statement: Statement, current_values: list[str]) -> None:
+        for (name, is_local), value in zip(statement.settings, current_values, strict=True):
+            self.is_uncertain |= not name or (name, not is_local) in statement.settings
+            if is_local:
+                self._local_names.add(name)
+                self._earlier_values.setdefault(name, value)
+            else:
+                self._session_names.add(name)
+                self._earlier_values.pop(name, None)
+
+    def note_partial_rollback(self) -> None:
+        self.is_uncertain |= not self._local_names.isdisjoint(self._session_names)
+
+    def restorations(self) -> list[str]:
+        """Return the function calls that end the local settings."""
+        return [
+            f"set_config('{name}', {value}, true)" for name, value in reversed(self._earlier_values.items())
+        ]
+
+
+class MariaDBSavepoint:
+    """
+    The `Savepoint` of a MariaDB connection.
+
+    MariaDB has neither deferred constraints nor local settings. It cannot tell cheaply what has been written since a savepoint,
+    so every statement that may have written counts as a write.
+
+    At its default level, REPEATABLE READ, a real commit also ends the snapshot. A rollback to the first savepoint does too,
+    so that serves as the commit until the branch has something to keep. After that, the snapshot stays. A session that takes a
+    lock before its first read expects to see the previous holder's rows, so that read is refused.
+    """
+
+    EXCLUSIVE: ClassVar[Effect] = Effect.STREAMS  # the next statement would discard the rest of the rows
+    is_in_transaction = False  # an open transaction holds no settings, and `adopt` ends it
+
+    def __init__(self, adapter: Any, connection: Any) -> None:
+        self._adapter = adapter
+        self._connection = connection
+        self._branch: Any = None
+        self._has_moved = False
+        self._is_set = False  # it is set before the next statement, so the last commit costs nothing
+        # The branch's `count_writes` at the last rollback, or None if it has yet to be read.
+        self._undone_writes: int | None = 0
+        self._first_access = Effect.NONE  # the first plain read or lock since the savepoint
+
+    def read_tenant(self) -> object:
+        with self._connection.cursor() as cursor:
+            cursor.execute("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
+            return cursor.fetchone()
+
+    def inspect(self, effects: Effect) -> Effect:
+        # An XA transaction cannot continue an ordinary one, so its locks and cursors would be lost like writes.
+        is_lost = effects & (Effect.WRITES | Effect.MAY_WRITE | Effect.LOCKS | Effect.STREAMS)
+        return effects | Effect.WRITES if is_lost else effects
+
+    def adopt(self, effects: Effect) -> None:
+        self._connection.rollback()
+
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+        self._branch = self._adapter.enlist(self._connection, gtid, bqual, remaining_s)
+        return self._branch
+
+    def before(self, statement: Statement) -> None:
+        if not self._is_set:
+            self._run(_SET)  # a new savepoint replaces the one of the same name
+            self._is_set = True
+        if self._undone_writes is None and not self._has_moved:
+            self._undone_writes = self._branch.count_writes()
+        if statement.effects & _LOCKS:
+            self._first_access = self._first_access or _LOCKS
+        elif statement.effects in Effect.READS | Effect.MAY_WRITE | Effect.STREAMS:
+            self._first_access = self._first_access or Effect.READS
+            if self._first_access == _LOCKS and self._has_moved and self._branch.has_snapshot():
+                raise UsageError(
+                    "this read could miss the rows of the lock's previous holder, because commit() does not end the snapshot "
+                    'inside a distributed transaction. Give the engine isolation_level="READ COMMITTED"'
+                )
+
+    def has_new_writes(self) -> bool:
+        return True
+
+    def commit(self, effects: Effect) -> None:
+        self._has_moved |= bool(effects & (Effect.CHANGES | Effect.LOCKS))
+        self._first_access = Effect.NONE
+        if not self._is_set:
+            return
+        if self._has_moved or self._branch.count_writes() != self._undone_writes:  # a view can hide a write
+            self._has_moved, self._is_set = True, False
+        else:
+            self._run(_UNDO)
+
+    def rollback(self, *, is_urgent: bool) -> None:
+        self._first_access = Effect.NONE
+        if self._is_set:
+            self._run(_UNDO)
+            self._undone_writes = None
+
+    def before_vote(self) -> None:
+        pass
+
+    def is_reusable(self, *, is_rolled_back: bool) -> bool:
+        return True
+
+    def _run(self, sql: str) -> None:
+        with self._connection.cursor() as cursor:
+            cursor.execute(sql)

@@ -1,0 +1,408 @@
+"""
+The rules by which SQLAlchemy's sessions take turns on the single connection of a branch.
+
+Invariant: everything after the savepoint belongs to one borrower, the *holder*. So a commit or a rollback affects only that
+borrower's work, as it would on a connection of its own. Another borrower can take over only while the holder has nothing that
+it could see or disturb, such as uncommitted rows or settings.
+
+A refusal also prevents the commit, because an application that catches it would otherwise commit only part of its work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from coordlib.databases.base import sqlstate_of
+from coordlib.databases.sqlalchemy import internals
+from coordlib.databases.sqlalchemy.savepoints import Savepoint
+from coordlib.databases.sqlalchemy.statements import Effect, Statement
+from coordlib.errors import UsageError
+from coordlib.txn.advisory import RELEASED_EARLY
+from coordlib.txn.frameworks import UNCOMMITTED
+
+# isort: split
+from sqlalchemy.engine import Engine
+from sqlalchemy.pool import NullPool, PoolProxiedConnection
+
+__all__ = ["UNFINISHED", "Borrower", "SharedConnection"]
+
+UNFINISHED: Final = Effect.CHANGES | Effect.LOCKS | Effect.SETS | Effect.SAVEPOINT
+"""The effects that a session would miss if its database transaction ended without its knowledge."""
+
+_EXCLUSIVE_UNTIL_COMMIT: Final = Effect.SETS | Effect.SETS_TRANSACTION | Effect.SAVEPOINT
+_EXCLUSIVE_UNTIL_CLOSED: Final = Effect.SETS_SESSION | Effect.UNOBSERVED
+_TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Effect.ADVISORY_LOCK | Effect.STREAMS
+_ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
+_SERIALIZATION_FAILURE: Final = "40001"
+_IN_FAILED_TRANSACTION: Final = "25P02"
+
+_OVERLAP: Final = (
+    "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. Commit or close "
+    "the first session before you use the second, or use a transaction with propagation='requires_new' for independent work"
+)
+
+
+@dataclass(eq=False)
+class Borrower:
+    """
+    What is known about one session or connection, from its checkout until it is closed or its transaction ends.
+
+    Attributes:
+        effects: The effects of its statements since its last commit or rollback.
+        history: The effects of all its statements.
+        options: The execution options that configure its database transactions, such as the isolation level.
+        connection: A pooled connection that it does not share, if it has one.
+        has_left: Whether it has stopped using the shared connection.
+    """
+
+    effects: Effect = Effect.NONE
+    history: Effect = Effect.NONE
+    options: dict[str, Any] = field(default_factory=dict)
+    connection: PoolProxiedConnection | None = None
+    has_left: bool = False
+
+    def note(self, effects: Effect) -> None:
+        self.effects |= effects
+        self.history |= effects
+
+
+class _FreshConnections:
+    """The checks for a `NullPool`, where each session expects a new connection and not one that another session has used."""
+
+    def __init__(self) -> None:
+        self._tenant: object = None
+        self._setters: dict[
+            str, Borrower
+        ] = {}  # the borrower that last changed each setting of the connection
+
+    def check_tenant(self, savepoint: Savepoint) -> None:
+        """Check that a newly opened connection leads to the same place as the first one."""
+        tenant = savepoint.read_tenant()
+        if self._tenant not in (None, tenant):
+            raise UsageError(
+                "the sessions of a transaction share one connection, but this engine has opened one with another database, "
+                "search path or role. Register an engine for each of them, or select the tenant in a checkout listener"
+            )
+        self._tenant = tenant
+
+    def before(self, borrower: Borrower, statement: Statement) -> None:
+        self._setters.update({name: borrower for name, is_local in statement.settings if not is_local})
+        if statement.settings and not statement.effects & Effect.CHANGES:
+            return  # the borrower is still setting the connection up
+        if inherited := [name for name, setter in self._setters.items() if setter is not borrower]:
+            raise UsageError(
+                f"the sessions of a transaction share one connection even with NullPool, so this one would inherit "
+                f"{inherited[0]!r} from an earlier session. Use SET LOCAL, or set it in every session"
+            )
+
+
+class SharedConnection:
+    """
+    The pooled connection of a branch, which all sessions of the transaction use in turn.
+
+    Callers must hold `lock()` around every method that can use the database.
+
+    Args:
+        savepoint_on: Returns a `Savepoint` for a DB-API connection.
+        begin: Begins the database branch on the connection of a `Savepoint`, given its first statement, and returns it.
+
+    Attributes:
+        pooled: The connection, or None before the first checkout and after `release`.
+        failure: The reason why the branch cannot commit, if there is one.
+    """
+
+    _savepoint: Savepoint
+
+    def __init__(
+        self,
+        engine: Engine,
+        lock: Callable[[], AbstractContextManager[object]],
+        savepoint_on: Callable[[Any], Savepoint],
+        begin: Callable[[Savepoint, Statement], Any],
+    ) -> None:
+        self.pooled: PoolProxiedConnection | None = None
+        self.failure: BaseException | None = None
+        self.lock = lock
+        self._engine = engine
+        self._savepoint_on = savepoint_on
+        self._begin = begin
+        self._branch: Any = None
+        self._options: dict[str, Any] = {}
+        self._borrowers: list[Borrower] = []
+        self._lender: Borrower | None = None  # the borrower that brought the connection into the transaction
+        self._holder: Borrower | None = None
+        self._error: Exception | None = None  # the error of the holder's latest statement
+        self._is_keeping_lock = False  # whether a rollback to the savepoint would free an advisory lock
+        self._has_committed_changes = False
+        self._fresh = _FreshConnections() if isinstance(engine.pool, NullPool) else None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether there are no statements after the savepoint."""
+        return self._holder is None
+
+    @property
+    def has_unfinished_work(self) -> bool:
+        return self._holder is not None and bool(self._holder.effects & UNFINISHED)
+
+    def fail(self, error: BaseException) -> None:
+        self.failure = self.failure or (
+            error if isinstance(error, Exception) else UsageError("a statement was interrupted")
+        )
+
+    def refuse(self, why: str) -> UsageError:
+        """Prevent the branch from committing, and return the error to raise."""
+        self.fail(error := UsageError(why))
+        return error
+
+    def check_usable(self) -> None:
+        if self.failure is not None:
+            raise UsageError(f"the transaction can no longer commit: {self.failure}") from self.failure
+
+    @contextmanager
+    def _failing_on_error(self) -> Iterator[None]:
+        self.check_usable()
+        try:
+            yield
+        except BaseException as error:
+            self.fail(error)
+            raise
+
+    # -- joining
+
+    def admit(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> bool:
+        """Let `borrower` use the connection. Return True if the pool's listeners still have to set it up for that borrower."""
+        is_first = self.pooled is None
+        with self._failing_on_error():
+            if self._fresh is not None and internals.has_custom_connections(self._engine):
+                self._check_fresh(self._fresh, borrower, check_out)
+            if borrower.connection is not None:
+                self._take_over(borrower, borrower.connection)
+                needs_listeners = not is_first
+            elif is_first:
+                self.pooled = check_out()
+                self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
+                if needs_listeners := self._savepoint.is_in_transaction:
+                    self.pooled.rollback()  # the listeners' statements have to follow the savepoint
+            else:
+                needs_listeners = True
+        self._borrowers = [*self._others(borrower), borrower]
+        return needs_listeners
+
+    def _check_fresh(
+        self, fresh: _FreshConnections, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]
+    ) -> None:
+        """Check the connection that `borrower` would have used outside the transaction."""
+        with closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection) as own:
+            fresh.check_tenant(self._savepoint_on(own.dbapi_connection))
+
+    def _take_over(self, borrower: Borrower, connection: PoolProxiedConnection) -> None:
+        """Take the connection that `borrower` checked out before the transaction, and either share it or return it."""
+        savepoint = self._savepoint_on(connection.dbapi_connection)
+        effects = borrower.effects
+        if self._engine.pool.dispatch.checkout or (borrower.history & ~effects) & Effect.MAY_WRITE:
+            effects |= Effect.UNOBSERVED  # a listener or a stored function may have selected a tenant
+        effects = savepoint.inspect(effects) & ~Effect.UNOBSERVED
+        if effects & (Effect.WRITES | Effect.SAVEPOINT):
+            raise UsageError(
+                "this session has uncommitted changes, row locks or a savepoint from before the transaction began. Commit or "
+                "roll back first, or move that work into the transaction"
+            )
+        borrower.history |= effects
+        if self.pooled is None:
+            savepoint.adopt(effects)
+            self.pooled, self._savepoint, self._options = connection, savepoint, dict(borrower.options)
+            self._lender = self._holder = borrower
+        elif effects & ~Effect.READS or borrower.history & _TIED_TO_CONNECTION:
+            raise UsageError(
+                "this session has settings, locks or a snapshot from before the transaction began, which already uses "
+                "another connection. Close the session first, or use it before any other session"
+            )
+        else:
+            connection.close()
+        borrower.connection, borrower.effects = None, effects
+
+    def _others(self, borrower: Borrower | None) -> list[Borrower]:
+        return [each for each in self._borrowers if each is not borrower and not each.has_left]
+
+    # -- statements
+
+    def is_held_by(self, borrower: Borrower) -> bool:
+        return self._holder is borrower and self._branch is not None
+
+    def before(self, borrower: Borrower, statement: Statement) -> None:
+        """Make `borrower` the holder, so that it can run `statement`. Raise `UsageError` if that is unsafe."""
+        with self._failing_on_error():
+            if statement.effects & Effect.ENDS_TRANSACTION:
+                raise UsageError(
+                    "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its distributed "
+                    "transaction. Call the session's commit() or rollback() instead"
+                )
+            others = self._others(borrower)
+            if (others and statement.effects & Effect.SETS_SESSION) or any(
+                each.history & _EXCLUSIVE_UNTIL_CLOSED for each in others
+            ):
+                raise UsageError(_OVERLAP.format("changed a setting or used the driver's connection"))
+            if self._fresh is not None:
+                self._fresh.before(borrower, statement)
+            if not self.is_held_by(borrower):
+                self._hand_to(borrower, statement)
+            if statement.effects == Effect.READS | Effect.LOCKS_TABLE:
+                self._check_no_snapshot()
+                self._savepoint.before(statement)
+            else:
+                self._savepoint.before(statement)  # this can run a query, which takes the snapshot
+                if statement.effects & Effect.LOCKS_TABLE:
+                    self._check_no_snapshot()
+        borrower.note(statement.effects)
+        self._error = None
+
+    def _check_no_snapshot(self) -> None:
+        if self._branch.has_snapshot():
+            raise UsageError(
+                "LOCK TABLE cannot protect a transaction that already has a snapshot. Send it on its own as the first "
+                "statement, or use READ COMMITTED or cluster.lock()"
+            )
+
+    def note_error(self, error: Exception) -> None:
+        """Record that the holder's statement has failed."""
+        self._error = error
+        if sqlstate_of(error) == _SERIALIZATION_FAILURE:
+            self.fail(error)  # the application's own retry would read from the same snapshot, and fail again
+
+    def _hand_to(self, borrower: Borrower, statement: Statement) -> None:
+        self._configure_for(borrower)
+        if self._branch is None:
+            self._branch = self._begin(self._savepoint, statement)
+        holder = self._holder
+        if holder is not None and holder.has_left:
+            self._discard_leftovers(holder)
+        elif holder is not None and holder is not borrower:
+            if self._error or holder.effects & (_EXCLUSIVE_UNTIL_COMMIT | self._savepoint.EXCLUSIVE):
+                raise UsageError(
+                    _OVERLAP.format("its own settings, a savepoint, a cursor or a failed statement")
+                )
+            if self._has_written(holder):
+                raise UsageError(_OVERLAP.format("uncommitted changes"))
+            self._move_savepoint(holder)
+        self._holder = borrower
+
+    def _configure_for(self, borrower: Borrower) -> None:
+        """Apply the options of the first borrower, and check that they are good enough for each later one."""
+        wanted, dialect = borrower.options, self._engine.dialect
+        if not wanted and not self._options:
+            return
+        if wanted.get("isolation_level") == "AUTOCOMMIT":
+            raise UsageError(
+                'a connection with isolation_level="AUTOCOMMIT" cannot take part in a transaction: use it before or after'
+            )
+        if self._branch is None and wanted != self._options and self._lender in (None, borrower):
+            internals.apply_options(dialect, self.pooled, wanted)
+            self._options = dict(wanted)
+        needed, actual = (
+            _ISOLATION_LEVELS.index(options.get("isolation_level", dialect.default_isolation_level))
+            for options in (wanted, self._options)
+        )
+        other_names = {*wanted, *self._options} - {"isolation_level"}
+        if needed > actual or any(
+            bool(wanted.get(name)) != bool(self._options.get(name)) for name in other_names
+        ):
+            raise UsageError(
+                "the sessions of a transaction share one connection, whose isolation level and access mode cannot change "
+                "after the first statement. Set them on the engine, or on the session that is used first"
+            )
+
+    def _has_written(self, holder: Borrower) -> bool:
+        if holder.effects & Effect.WRITES:
+            return True
+        if holder.effects & Effect.CHANGES and (self._error or self._savepoint.has_new_writes()):
+            return True
+        holder.effects &= ~Effect.CHANGES
+        return False
+
+    # -- commits and rollbacks
+
+    def commit(self, borrower: Borrower) -> None:
+        """Commit the borrower's work provisionally. If this raises, that work has been rolled back."""
+        if self._holder is not borrower:
+            return
+        try:
+            self.check_usable()
+            self._move_savepoint(borrower)
+        except Exception as error:
+            cause = self._error
+            self.note_error(error)
+            self.rollback(borrower)
+            if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
+                raise
+            if borrower.effects & Effect.CHANGES:  # a real COMMIT would discard them without an error
+                refusal = self.refuse(
+                    "a statement failed, and the session was committed anyway. To ignore an error, call rollback() or run "
+                    "the statement in begin_nested()"
+                )
+                raise refusal from cause
+
+    def _move_savepoint(self, holder: Borrower) -> None:
+        self._savepoint.commit(holder.effects)
+        self._has_committed_changes |= bool(holder.effects & Effect.CHANGES)
+        self._holder, self._is_keeping_lock = None, False
+
+    def rollback(self, borrower: Borrower) -> None:
+        """Undo the borrower's uncommitted work. If that is impossible, fail the whole branch instead of raising."""
+        if self._holder is not borrower or self.failure is not None:
+            return
+        try:
+            if not (self._is_keeping_lock and self._has_committed_changes):
+                # A read after a commit, such as `refresh()`, is usually the last statement.
+                can_wait = (
+                    self._has_committed_changes and borrower.effects == Effect.READS and not self._error
+                )
+                self._savepoint.rollback(is_urgent=not can_wait)
+            elif self._error or borrower.effects & Effect.SETS_SESSION or self._has_written(borrower):
+                self.refuse(RELEASED_EARLY)
+            else:
+                self._move_savepoint(borrower)  # there is nothing to undo, and the lock must stay
+        except Exception as error:
+            self.fail(self._error or error)  # on MariaDB, a deadlock also removes the savepoint
+        self._holder, self._is_keeping_lock = None, False
+
+    def note_kept_lock(self) -> None:
+        """Record that the branch has taken over an advisory lock. See `coordlib.txn.advisory`."""
+        self._is_keeping_lock = True
+
+    def _discard_leftovers(self, holder: Borrower) -> None:
+        if self._has_written(holder):
+            raise UsageError(UNCOMMITTED) from self._error
+        self.rollback(holder)
+
+    # -- the end of the branch
+
+    def before_vote(self) -> None:
+        """Leave only committed work in the branch, or else set `failure`."""
+        if self._branch is None or self.failure is not None:
+            return
+        try:
+            if self._holder is not None:
+                self._discard_leftovers(self._holder)
+            self._savepoint.before_vote()
+        except Exception as error:
+            self.fail(error)
+
+    def release(self, *, is_usable: bool, is_rolled_back: bool) -> None:
+        """Return the connection to the pool, or to an open session that depends on its state."""
+        pooled, self.pooled = self.pooled, None
+        if pooled is None or not pooled.is_valid:
+            return
+        owners = [
+            each for each in self._others(None) if each is self._lender or each.history & _TIED_TO_CONNECTION
+        ]
+        # After a failure, statements that should have reset a setting or released a lock may have been refused.
+        if not is_usable or self.failure or not self._savepoint.is_reusable(is_rolled_back=is_rolled_back):
+            pooled.invalidate()
+        elif owners and owners[0].options == self._options:
+            owners[0].connection = pooled
+        else:
+            pooled.close()

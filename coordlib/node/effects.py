@@ -1,0 +1,209 @@
+"""The actions that a kernel requests, represented as data. The driver or the simulator carries them out."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+
+from coordlib.operations.request import Request, SessionState, SessionView
+from coordlib.raft.messages import SnapshotMeta
+
+if TYPE_CHECKING:
+    from coordlib.storage.base import DiskIdentity, Persist
+
+__all__ = [
+    "AbortSnapshot",
+    "Asker",
+    "BeginSnapshot",
+    "CompactLog",
+    "DiskEffect",
+    "Effects",
+    "EndTransfer",
+    "FinishSnapshot",
+    "InboundCall",
+    "LogEvent",
+    "Redirect",
+    "SaveStates",
+    "SendChunk",
+    "SendEvents",
+    "Source",
+    "WriteSnapshot",
+]
+
+Source: TypeAlias = str | bytes
+"""The sender of a message: a member's name, or a client's route as bytes."""
+
+Asker: TypeAlias = bytes | tuple[str, bytes]
+"""The recipient of a reply: either a client's route, or the forwarding member together with its route to the client."""
+
+OWN = "own"
+RECEIVED = "received"
+
+
+class BeginSnapshot(NamedTuple):
+    origin: str  # OWN or RECEIVED; both may be written at the same time
+    meta: SnapshotMeta
+
+
+class WriteSnapshot(NamedTuple):
+    origin: str
+    data: bytes
+
+
+class FinishSnapshot(NamedTuple):
+    """An instruction to make a snapshot durable, and then call `snapshot_stored(origin, meta)` on the kernel."""
+
+    origin: str
+    meta: SnapshotMeta
+
+
+class AbortSnapshot(NamedTuple):
+    origin: str
+
+
+class SendChunk(NamedTuple):
+    """
+    An instruction to send a chunk of a snapshot to `peer` over the connection for bulk data.
+
+    All chunks of a transfer come from the snapshot that was newest when the transfer began.
+    """
+
+    peer: str
+    term: int
+    offset: int
+    size: int
+
+
+class SendEvents(NamedTuple):
+    """
+    An instruction to send stream events, starting at `position`, to `peer` over the connection for bulk data.
+
+    The peer needs these events before it can install the snapshot that it has received.
+    """
+
+    peer: str
+    term: int
+    index: int  # type: ignore[assignment]  # the snapshot's index; hides tuple.index()
+    position: int
+    size: int
+
+
+class EndTransfer(NamedTuple):
+    """An instruction to close the snapshot file that was being sent to `peer`, because no more chunks will be sent."""
+
+    peer: str
+
+
+class CompactLog(NamedTuple):
+    """An instruction to discard the log entries up to and including `up_to`, which a snapshot now covers."""
+
+    up_to: int
+
+
+DiskEffect: TypeAlias = (
+    BeginSnapshot
+    | WriteSnapshot
+    | FinishSnapshot
+    | AbortSnapshot
+    | SendChunk
+    | SendEvents
+    | EndTransfer
+    | CompactLog
+)
+
+
+class Redirect(NamedTuple):
+    """An instruction to close the connections to a member and open new ones to `endpoint`."""
+
+    endpoint: str  # "" to open no new connections
+    is_new_member: bool  # forget the processes that had this name before
+
+
+class LogEvent(NamedTuple):
+    """A structured log record, with a stable `name`, a human-readable `message` and machine-readable `fields`."""
+
+    level: int  # as in `logging`
+    name: str
+    message: str
+    fields: dict[str, Any]
+
+
+class InboundCall(NamedTuple):
+    """
+    An incoming call from another application. It must be answered once, and `number` identifies it in the answer.
+
+    `deadline_ms` is a time on this node's clock. After that time the caller is no longer waiting, and an answer is
+    dropped.
+    """
+
+    number: int  # assigned by this process
+    source: Source  # the forwarding member, or "" for a call from this process
+    call_id: int  # assigned by the source
+    caller: int  # the caller's session, or 0 if it had none at the time
+    budget_ms: int
+    deadline_ms: int
+    body: bytes
+
+
+class SaveStates(NamedTuple):
+    """
+    An instruction to store changes to eventual maps atomically in the background, and then call `gossip.saved()`.
+
+    `notes` records how far this member has read the other members' changes. It must never be ahead of the stored states.
+    """
+
+    states: list[tuple[bytes, bytes, int, bytes]]  # map, key, number, state
+    gone: list[tuple[bytes, bytes]]  # map and key of forgotten deletions
+    notes: bytes
+    up_to: int  # the number of the last change included
+
+
+class Effects:
+    """
+    The actions that a kernel wants its driver to perform next.
+
+    The driver processes the fields in the following order, and leaves each of them empty:
+
+    1. `links`, `sends`, `client_sends` and `events`, which do not depend on any pending write.
+    2. `identity`: make it durable, then call `kernel.identity_stored()`.
+    3. `persist`: make it durable, then call `kernel.raft_log.persisted()`.
+    4. `disk` and `save`.
+
+    A client uses only `sends` and `events`, plus `changes`, `completed` and `calls` for its application.
+    """
+
+    __slots__ = (
+        *("calls", "changes", "client_sends", "completed", "disk", "events", "group"),
+        *("identity", "links", "persist", "save", "sends"),
+    )
+
+    def __init__(self, group: int) -> None:
+        self.group = group  # number of the Raft group that all messages belong to
+        self.links: dict[str, Redirect] = {}  # by member
+        self.sends: dict[str, list[tuple[int, Any]]] = {}
+        self.client_sends: dict[bytes, list[tuple[int, Any]]] = {}
+        self.identity: DiskIdentity | None = None
+        self.persist: list[Persist] | None = None
+        self.disk: list[DiskEffect] = []
+        self.save: SaveStates | None = None
+        self.completed: list[Request] = []
+        self.changes: list[tuple[SessionView, SessionState]] = []
+        self.events: list[LogEvent] = []
+        self.calls: list[InboundCall] = []  # for this process's application
+
+    def send(self, name: str, message: Any) -> None:
+        """Queue a message for the member `name`."""
+        self.sends.setdefault(name, []).append((self.group, message))
+
+    def send_to(self, source: Source, message: Any) -> None:
+        """Queue a message for `source`, which is either a member's name or a client's route."""
+        if isinstance(source, bytes):
+            self.send_client(source, message)
+        else:
+            self.send(source, message)
+
+    def send_client(self, route: bytes, message: Any) -> None:
+        self.client_sends.setdefault(route, []).append((self.group, message))
+
+    def log(self, level: int, name: str, message: str, **fields: Any) -> None:
+        """Queue a human-readable log message under the event name `name`."""
+        self.events.append(LogEvent(level, name, message, fields))

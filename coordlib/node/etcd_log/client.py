@@ -1,0 +1,533 @@
+"""
+A gRPC client that sends `requests` to real etcd servers from its own thread. It is independent of the log.
+
+Requests go to a single server, preferably etcd's leader. If that server fails or times out, the next request goes to
+another one. The client also polls every server for its status. This detects dead connections, on which a watch would
+otherwise wait forever.
+
+Invariant: a request is retried only if etcd has definitely not executed it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import ssl
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from grpclib.client import Channel, Stream
+from grpclib.const import Cardinality, Status
+from grpclib.exceptions import GRPCError
+
+from coordlib.config.model import EtcdAddress
+from coordlib.errors import StartError
+from coordlib.node.etcd_log.messages import decode_items, encode_txn, pb
+from coordlib.node.etcd_log.requests import (
+    EtcdReply,
+    EtcdRequest,
+    Failed,
+    GrantLease,
+    LeaseReply,
+    RenewLease,
+    RevokeLease,
+    Txn,
+    TxnReply,
+    WatchRange,
+    WatchReply,
+)
+from coordlib.system import fork
+
+__all__ = ["EtcdClient"]
+
+T = TypeVar("T")
+
+CONNECT_SECONDS: Final = 1.0
+RENEW_SECONDS: Final = 1.0  # half the shortest lease, which leaves time to try another server
+REQUEST_SECONDS: Final = 2.0
+LOGIN_SECONDS: Final = 5.0  # etcd hashes passwords slowly, and many members may start at once
+STATUS_EVERY_SECONDS: Final = 2.0
+CLOSE_SECONDS: Final = 2.0
+THREAD_NAME: Final = "coordlib-etcd-client"
+
+_NO_SPACE: Final = (
+    "etcd is full, and refuses all writes. Run `etcdctl compact`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
+    "Start etcd with --auto-compaction-retention"
+)
+# etcd's errors can be told apart only by their text. Source: rpctypes/error.go.
+_LOG_IN_AGAIN: Final = (
+    "invalid auth token",
+    "user name is empty",
+    "auth store is old",
+    "revision in header is old",
+)
+_FINAL: Final = {
+    "authentication failed": "etcd refuses the user or the password: correct them in `log`",
+    "user name is empty": "etcd requires a user: write user:password@ before the servers in `log`",
+    "permission denied": (
+        "etcd denies access. Check the user in `log` or in cert_file, or run "
+        "`etcdctl role grant-permission ROLE --prefix readwrite {prefix}`"
+    ),
+}
+
+for _name in ("hpack.hpack", "hpack.table"):  # at DEBUG level these log all headers, including the token
+    logging.getLogger(_name).addFilter(lambda record: record.threadName != THREAD_NAME)
+
+
+class _WrongSetting(Exception):
+    """A failure caused by incorrect settings, which retrying cannot fix."""
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    """
+    An event loop that resolves host names on plain threads rather than in an executor.
+
+    Python shuts executors down when the main thread exits, even though other threads may still be running. If a
+    connection attempt times out during a lookup, the next attempt reuses that lookup, so a slow name server does not
+    make every attempt fail.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lookups: dict[tuple[Any, Any], Future[Any]] = {}
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        def look_up() -> None:
+            try:
+                lookup.set_result(socket.getaddrinfo(host, port, **options))
+            except Exception as error:
+                lookup.set_exception(error)
+
+        lookup = self._lookups.pop((host, port), None) or Future()
+        if not (lookup.running() or lookup.done()):
+            lookup.set_running_or_notify_cancel()  # from now on it cannot be cancelled
+            try:
+                threading.Thread(target=look_up, name="coordlib-etcd-lookup", daemon=True).start()
+            except RuntimeError:  # Python 3.12 cannot start threads during shutdown
+                look_up()
+        try:
+            return await asyncio.wrap_future(lookup)
+        except asyncio.CancelledError:
+            self._lookups[host, port] = lookup
+            raise
+
+
+class _Identity:
+    """
+    Checks that all configured servers belong to the same etcd cluster.
+
+    The expected cluster id is that of the first server to answer, and changes only when a majority of the servers
+    report a different id. That can happen after etcd is restored from a backup, and the member must then keep reading
+    in order to detect that writes were lost.
+    """
+
+    def __init__(self, address: EtcdAddress) -> None:
+        self.cluster_id = 0
+        self._ids = dict.fromkeys(address.names, 0)
+
+    def check(self, server: str, cluster_id: int) -> None:
+        self._ids[server] = cluster_id
+        if self.cluster_id not in (0, cluster_id) and 2 * list(self._ids.values()).count(cluster_id) <= len(
+            self._ids
+        ):
+            raise _WrongSetting("it belongs to another etcd cluster than the other servers: correct `log`")
+        self.cluster_id = cluster_id
+
+
+class _Server:
+    """The connection to one etcd server. Other threads read `status`, so it is always replaced rather than modified."""
+
+    def __init__(self, address: EtcdAddress, number: int, identity: _Identity) -> None:
+        self.name = address.names[number]
+        self.status: dict[str, Any] = {}
+        self.transport: asyncio.Transport | None = None
+        self._address = address
+        self._place = address.servers[number]
+        self._identity = identity
+        self._channel: Channel | None = None
+        self._token: str | None = None if address.user else ""
+        self._preparing: asyncio.Task[None] | None = None
+
+    @property
+    def _is_connected(self) -> bool:
+        return self.transport is not None and not self.transport.is_closing()
+
+    async def prepare(self) -> None:
+        """Connect and log in, if that has not been done yet. Concurrent callers share a single attempt."""
+        if not self._is_connected or self._token is None:
+            if self._preparing is None or self._preparing.done():
+                self._preparing = asyncio.create_task(self._prepare())
+            await asyncio.shield(self._preparing)
+
+    async def _prepare(self) -> None:
+        address = self._address
+        if not self._is_connected:
+            self.disconnect()
+            channel = Channel(*self._place, ssl=_tls_context(address) if address.has_tls else None)
+            async with asyncio.timeout(CONNECT_SECONDS):
+                # grpclib has no public way to abort a connection.
+                self.transport = (await channel.__connect__()).connection._transport
+            self._channel = channel
+        if self._token is None:
+            login = pb.Login(user=address.user, password=_password(address))
+            try:
+                self._token = (await self.call("Auth/Authenticate", login, pb.Token, LOGIN_SECONDS)).token
+            except GRPCError as error:
+                if "authentication is not enabled" not in str(error):
+                    raise
+                self._token = ""
+
+    def disconnect(self) -> None:
+        """Abort the connection, which makes all its pending requests fail."""
+        if self._channel is not None and self.transport is not None:
+            self.transport.abort()
+            self._channel.close()
+        self._channel = self.transport = None
+
+    def _open(self, method: str, message: Any, reply_class: Any) -> Stream[Any, Any]:
+        if self._channel is None or not self._is_connected:
+            raise ConnectionError("the connection was lost")
+        # With "hasleader", a server that is cut off from the others fails its requests and watches.
+        metadata = {"hasleader": "true", "token": self._token} if self._token else {"hasleader": "true"}
+        return self._channel.request(
+            f"/etcdserverpb.{method}",
+            Cardinality.STREAM_STREAM,
+            type(message),
+            reply_class,
+            metadata=metadata,
+        )
+
+    async def call(self, method: str, message: Any, reply_class: Any, seconds: float) -> Any:
+        async with asyncio.timeout(seconds), self._open(method, message, reply_class) as stream:
+            await stream.send_message(message, end=True)
+            reply = await stream.recv_message()
+        if reply is None:
+            raise ConnectionError("the reply is empty")
+        self._identity.check(self.name, reply.header.cluster_id)
+        return reply
+
+    async def logged_in(self, ask: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `ask()`. If etcd rejects the auth token, log in again and retry once."""
+        token = self._token
+        try:
+            return await ask()
+        except GRPCError as error:
+            is_token_old = error.status is Status.UNAUTHENTICATED or any(
+                text in str(error) for text in _LOG_IN_AGAIN
+            )
+            if not self._address.user or not is_token_old:
+                raise
+        if self._token == token:
+            self._token = None
+        await self.prepare()
+        return await ask()
+
+    async def ask(self, request: EtcdRequest, tell: Callable[[EtcdReply], None], seconds: float) -> EtcdReply:
+        prefix = self._address.prefix
+        match request:
+            case Txn():
+                reply = await self.call("KV/Txn", encode_txn(request, prefix), pb.TxnReply, seconds)
+                items = (item for result in reply.results for item in result.found.items)
+                return TxnReply(reply.header.revision, reply.is_done, decode_items(items, prefix))
+            case WatchRange():
+                return await self._watch(request, tell)
+            case GrantLease(ttl_seconds):
+                reply = await self.call("Lease/LeaseGrant", pb.Number(value=ttl_seconds), pb.Lease, seconds)
+            case RenewLease(lease):
+                reply = await self.call(
+                    "Lease/LeaseKeepAlive", pb.Number(value=lease), pb.Lease, RENEW_SECONDS
+                )
+            case RevokeLease(lease):
+                try:
+                    await self.call("Lease/LeaseRevoke", pb.Number(value=lease), pb.Lease, seconds)
+                except GRPCError as error:
+                    if error.status is not Status.NOT_FOUND:
+                        raise
+                return LeaseReply(lease, 0)
+        return LeaseReply(reply.lease, max(0, reply.ttl_seconds))
+
+    async def _watch(self, watch: WatchRange, tell: Callable[[EtcdReply], None]) -> Failed:
+        prefix = self._address.prefix
+        message = pb.Watch(
+            new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision}
+        )
+        async with self._open("Watch/Watch", message, pb.Changes) as stream:
+            await stream.send_message(message)
+            is_new = True
+            async for changes in stream:
+                if changes.is_cancelled:
+                    # etcd 3.4 also reports an expired token as "permission denied".
+                    if is_new and changes.reason:
+                        raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
+                    await stream.cancel()
+                    return Failed(
+                        f"{self.name}: {changes.reason or 'etcd has compacted what this member watches'}"
+                    )
+                is_new = False
+                if changes.events:
+                    tell(WatchReply(decode_items((event.item for event in changes.events), prefix)))
+            raise ConnectionError("etcd has ended the watch")
+
+    def explain(self, error: Exception) -> Failed:
+        """
+        Convert an exception into a `Failed` reply with a helpful message.
+
+        The connection is also closed, unless the exception is an error response from the server.
+        """
+        is_final = isinstance(error, _WrongSetting | ssl.SSLCertVerificationError)
+        if isinstance(error, GRPCError):
+            text = error.message or error.status.name
+            for part, advice in _FINAL.items():
+                if part in text:
+                    return Failed(advice.format(prefix=self._address.prefix.decode()), is_final=True)
+            if "database space exceeded" in text:
+                return Failed(_NO_SPACE, is_full=True)
+            if error.status is Status.NOT_FOUND:  # a lease has expired
+                return Failed(text)
+        elif isinstance(error, _WrongSetting):
+            text = str(error)
+        elif isinstance(error, ssl.SSLCertVerificationError):
+            text = f"its certificate is not trusted ({error.verify_message}): check ca_file and the host name in `log`"
+        elif isinstance(error, TimeoutError):
+            text = "it does not answer in time"
+        elif isinstance(error, ConnectionRefusedError):
+            text = "it refuses connections: is it running?"
+        else:
+            text = str(error) or type(error).__name__
+            if not self._identity.cluster_id and not isinstance(error, socket.gaierror):
+                has_tls = self._address.has_tls
+                text += (
+                    ". Does it use TLS, and accept cert_file?"
+                    if has_tls
+                    else ". If it uses TLS, write etcds://"
+                )
+        if not isinstance(error, GRPCError):
+            self.disconnect()
+        self.status = {"problem": text}
+        return Failed(f"etcd at {self.name}: {text}", is_final)
+
+
+class EtcdClient:
+    """
+    A thread-safe etcd client that stays connected to all servers until it is closed.
+
+    `timeout_seconds` is the timeout for a single request.
+    """
+
+    def __init__(
+        self,
+        address: EtcdAddress,
+        *,
+        timeout_seconds: float = REQUEST_SECONDS,
+        on_version: Callable[[str], None] = lambda version: None,
+    ) -> None:
+        self._on_version = on_version  # called whenever a server reports its status
+        self.address = address
+        self._timeout_seconds = timeout_seconds
+        identity = _Identity(address)
+        self._servers = [_Server(address, number, identity) for number in range(len(address.servers))]
+        self._order = self._servers  # in order of preference
+        self._counters = {"requests": 0, "failures": 0, "requests_ms": 0.0}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._watch: asyncio.Task[None] | None = None
+        self._closing = asyncio.Event()
+        self._loop = _Loop()  # independent of the application's event loop policy
+        self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
+        fork.register(self)
+        self._thread.start()
+
+    def send(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        """Send `request` without blocking. The `tell` callback is called with each reply, on the client's thread."""
+        self._loop.call_soon_threadsafe(self._begin, request, tell)
+
+    def ask(self, request: EtcdRequest) -> Any:
+        """
+        Send `request`, wait for its reply and return it. This cannot be used for a `WatchRange`.
+
+        Raises:
+            StartError: The request failed.
+        """
+        future: Future[EtcdReply] = Future()
+        self.send(request, future.set_result)
+        reply = future.result()
+        if isinstance(reply, Failed):
+            raise StartError(reply.reason)
+        return reply
+
+    def run(self, steps: Generator[EtcdRequest, Any, T]) -> T:
+        """Run the generator `steps` to completion, sending each request that it yields to etcd, and return its result."""
+        try:
+            request = next(steps)
+            while True:
+                request = steps.send(self.ask(request))
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+    def status(self) -> dict[str, Any]:
+        """Return the client's request counters and the most recent status of each server."""
+        servers = {server.name: server.status for server in self._servers}
+        counters = {name: round(count) for name, count in self._counters.items()}
+        return {"address": str(self.address), "servers": servers, **counters}
+
+    def refresh(self) -> None:
+        """Fetch the current status of every server, blocking until each has answered or failed."""
+        for server in self._servers:
+            asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
+
+    def has_all_history(self) -> bool:
+        """Return True if etcd can still serve a read at its first revision, which means that it has never been compacted."""
+        first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
+        call = self._order[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
+        return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None
+
+    def close(self) -> None:
+        """
+        Close all connections and stop the client's thread.
+
+        Pending requests receive no reply. Safe to call more than once.
+        """
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._closing.set)
+        self._thread.join(CLOSE_SECONDS)
+        if not self._thread.is_alive():
+            fork.unregister(self)
+
+    def after_fork_in_child(self) -> None:
+        """
+        Detach a forked child from the parent's connections.
+
+        The descriptors are pointed at /dev/null, because closing the transports would modify the parent's epoll set.
+        """
+        with open(os.devnull, "rb") as nothing:
+            for server in self._servers:
+                if server.transport is not None and not server.transport.is_closing():
+                    with suppress(OSError, AttributeError):  # the parent was in the middle of closing it
+                        os.dup2(
+                            nothing.fileno(),
+                            server.transport.get_extra_info("socket").fileno(),
+                            inheritable=False,
+                        )
+
+    # -- the client's thread
+
+    def _main(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            runner.run(self._serve())
+
+    async def _serve(self) -> None:
+        for server in self._servers:
+            self._start(self._observe(server))
+        await self._closing.wait()
+        # Keep cancelling, because grpclib turns a cancellation into an error if a connection breaks at the same time.
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.sleep(0)
+        for server in self._servers:
+            server.disconnect()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _begin(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        task = self._start(self._answer(request, tell))
+        if isinstance(request, WatchRange):
+            if self._watch is not None:
+                self._watch.cancel()
+            self._watch = task
+
+    async def _answer(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> None:
+        begin = self._loop.time()
+        reply = await self._carry_out(request, tell)
+        if not isinstance(request, WatchRange):
+            self._counters["requests"] += 1
+            self._counters["failures"] += isinstance(reply, Failed)
+            self._counters["requests_ms"] += (self._loop.time() - begin) * 1000
+        tell(reply)
+
+    async def _carry_out(self, request: EtcdRequest, tell: Callable[[EtcdReply], None]) -> EtcdReply:
+        failures = []
+        for server in self._order:
+            is_sent = False
+            try:
+                await server.prepare()
+                is_sent = True
+                return await server.logged_in(partial(server.ask, request, tell, self._timeout_seconds))
+            except Exception as error:
+                # Errors can come from sockets, TLS, HTTP/2, gRPC or protobuf, and every request must get a reply.
+                failures.append(self._failed(server, error))
+                if is_sent:
+                    return failures[-1]
+        reasons = "; ".join(sorted({failure.reason for failure in failures}))
+        return Failed(reasons, all(failure.is_final for failure in failures))
+
+    def _failed(self, server: _Server, error: Exception) -> Failed:
+        failure = server.explain(error)
+        if "problem" in server.status:
+            self._order = sorted(self._order, key=lambda other: other is server)
+        return failure
+
+    async def _observe(self, server: _Server) -> None:
+        while True:
+            await self._ask_status(server)
+            await asyncio.sleep(STATUS_EVERY_SECONDS)
+
+    async def _ask_status(self, server: _Server) -> None:
+        ask = partial(server.call, "Maintenance/Status", pb.Number(), pb.Status, REQUEST_SECONDS)
+        try:
+            await server.prepare()
+            status = await server.logged_in(ask)
+        except Exception as error:
+            server.status = {}  # stays empty if etcd shows its status only to root
+            self._failed(server, error)
+            return
+        self._on_version(status.version)
+        is_leader = status.leader == status.header.member_id
+        alarms = sorted(
+            {_NO_SPACE if "NOSPACE" in text else f"etcd reports: {text}" for text in status.errors}
+        )
+        server.status = {
+            "version": status.version,
+            "size_bytes": status.size_bytes,
+            "is_leader": is_leader,
+            "alarms": alarms,
+        }
+        if is_leader:
+            self._order = sorted(self._order, key=lambda other: other is not server)
+
+
+def _tls_context(address: EtcdAddress) -> ssl.SSLContext:
+    """
+    Create a TLS context from the configured certificate files.
+
+    The files are read again for each connection, so renewed certificates take effect without a restart.
+    """
+    names = f"ca_file {address.ca_file}"
+    try:
+        context = ssl.create_default_context(cafile=address.ca_file or None)
+        if address.cert_file:
+            names = f"cert_file {address.cert_file} or its key_file"
+            # Without a password argument, OpenSSL would prompt on the terminal if the key is encrypted.
+            context.load_cert_chain(address.cert_file, address.key_file or None, password="")
+    except OSError as error:
+        raise _WrongSetting(f"cannot use {names}: {error.strerror}. Give an unencrypted PEM file") from error
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+def _password(address: EtcdAddress) -> str:
+    try:
+        return address.password or Path(address.password_file).read_text("utf-8", "replace").rstrip("\r\n")
+    except OSError as error:
+        raise _WrongSetting(f"cannot read password_file {address.password_file}: {error.strerror}") from error

@@ -1,0 +1,147 @@
+"""The node thread of a member whose log is in etcd. It passes requests and replies between the kernel and the `client`."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import re
+import socket
+import sys
+from collections import deque
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from coordlib.config.model import EtcdAddress, MemberSettings
+from coordlib.errors import ConfigError, StartError
+from coordlib.node.effects import LogEvent
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.kernel import EtcdKernel
+from coordlib.node.etcd_log.releases import release_warning
+from coordlib.node.etcd_log.requests import EtcdReply
+from coordlib.node.member.driver import ServerDriver
+from coordlib.node.member.kernel import MemberKernel
+from coordlib.wire.transport import FrameTransport
+
+__all__ = ["EtcdDriver", "own_host"]
+
+_ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
+
+
+class EtcdDriver(ServerDriver):
+    """Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings do not specify them."""
+
+    def __init__(self, settings: MemberSettings, also_bind: str | None = None) -> None:
+        gevent = sys.modules.get("gevent.monkey")
+        if gevent is not None and gevent.is_module_patched("threading"):
+            # Every greenlet would see the etcd client's event loop, and Django's ORM, for example, then refuses to run.
+            raise ConfigError(
+                "a member with its log in etcd cannot run on a thread under gevent: remove isolation='thread'"
+            )
+        super().__init__(settings.node or _new_name(socket.gethostname()), settings, also_bind)
+        self._address = EtcdAddress.parse(settings.log, settings.cluster)
+        self._client: EtcdClient | None = None
+        self._versions: set[str] = set()
+        self._replies: deque[tuple[int, EtcdReply]] = deque()
+
+    def _open(self) -> None:
+        transport = self._open_transport()
+        endpoint = self._listen(transport)
+        settings = replace(self._settings, node=self.name, members={self.name: endpoint})
+        self._client = EtcdClient(self._address, on_version=self._check_version)
+        kernel = EtcdKernel(
+            settings,
+            keys=self._keys,
+            replica=self.replica,
+            random_bytes=os.urandom,
+            watch_process=self._watch_process,
+            wall_offset_ms=self._wall_offset_ms,
+            clock=self.clock,
+            now=self.clock(),
+        )
+        self._serve(kernel, kernel.run_id)
+        text = f"node started at {endpoint}, with the log {self._address}"
+        self._log([LogEvent(logging.INFO, "node.started", text, {})])
+
+    def _listen(self, transport: FrameTransport) -> str:
+        """Bind the member's listening socket, and return the endpoint that other members should connect to."""
+        told = self._settings.members.get(self.name)
+        where = self._settings.bind or told or f"tcp://{own_host(self._address)}:0"
+        try:
+            bound = transport.bind(where)
+        except StartError as error:
+            if not where.startswith("tcp://") or getattr(error.__cause__, "errno", 0) != errno.EADDRINUSE:
+                raise
+            # For example, two containers with the same settings share the network of their host.
+            told, bound = None, transport.bind(f"{where.rpartition(':')[0]}:0")
+            if self._settings.node:
+                self.name = _new_name(self._settings.node)
+            text = f"another process listens at {where}, so this one is a further member, at {bound}"
+            self._log([LogEvent(logging.WARNING, "node.port-taken", text, {})])
+        return told or _ANY_HOST.sub(lambda _: own_host(self._address), bound)
+
+    def _check_version(self, version: str) -> None:
+        """Warn once about each version of etcd that has known bugs. This is called on the etcd client's thread."""
+        if version not in self._versions and (text := release_warning(version)):
+            self._versions.add(version)
+            self._ask_later(lambda kernel, now: kernel.out.log(logging.WARNING, "etcd.known-bugs", text))
+
+    def _replied(self, number: int, reply: EtcdReply) -> None:
+        """Queue a reply from etcd and wake the node thread. This is called on the etcd client's thread."""
+        self._replies.append((number, reply))
+        self._wake()
+
+    def _carry_out(self, kernel: MemberKernel, now: int) -> None:
+        links, client = self._links, self._client
+        assert links is not None and client is not None and isinstance(kernel, EtcdKernel)
+        while self._replies:
+            kernel.log.replied(*self._replies.popleft())
+        while (out := kernel.collect(now)) is not None:
+            self._redirect(kernel, links)
+            self._send(out, links)
+            self._reply(kernel, links)
+            events, out.events = out.events, []
+            self._log(events)
+        for number, request in kernel.log.take_requests():
+            client.send(request, partial(self._replied, number))
+
+    def _wire_status(self) -> dict[str, Any]:
+        assert self._client is not None
+        return {**super()._wire_status(), "etcd": self._client.status()}
+
+    def _why_no_quorum(self) -> list[str]:
+        assert isinstance(self._kernel, EtcdKernel) and self._links is not None
+        return [
+            f"no leader for the log {self._address}",
+            *self._kernel.log.problems(),
+            *self._links.problems.values(),
+        ]
+
+    def _resources(self) -> list[Any]:
+        return [*super()._resources(), self._client]
+
+
+def _new_name(stem: str) -> str:
+    letters = re.sub("[^A-Za-z0-9-]", "", stem.partition(".")[0])[-50:].strip("-")
+    return f"{letters or 'member'}-{os.urandom(4).hex()}"
+
+
+def own_host(address: EtcdAddress) -> str:
+    """
+    Return the local IP address from which this machine reaches etcd. No packets are sent to the servers.
+
+    Raises:
+        StartError: There is no route to any of the servers.
+    """
+    for host, port in address.servers:
+        with suppress(OSError, UnicodeError):
+            for family, kind, _, _, target in sorted(socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)):
+                with suppress(OSError), socket.socket(family, kind) as probe:
+                    probe.connect(target)
+                    own: str = probe.getsockname()[0]
+                    return f"[{own}]" if ":" in own else own
+    raise StartError(
+        f"the servers of {address} are unknown, or there is no route to them: check `log` and the name server"
+    )

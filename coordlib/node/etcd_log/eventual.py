@@ -1,0 +1,142 @@
+"""
+Stores the eventual maps in etcd, so that they survive the loss of all members. This module performs no I/O.
+
+Members still exchange their changes by gossip. The leader appends the changes in its replica to an `Archive`. Every new
+member, and every new leader, first merges that archive into its own replica.
+
+A member may live for only minutes, whereas deletions must be remembered for days. The archive therefore also carries
+the checkpoints of `Horizon` from one member to the next.
+
+Invariant: no replica has a higher horizon than the archive. Otherwise, a client that outlives all the members would
+reject changes from their replacements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from coordlib import cbor
+from coordlib.eventual.log import Place
+from coordlib.node.etcd_log.layout import Archive, EtcdGen
+from coordlib.node.etcd_log.requests import Compare
+from coordlib.node.gossip.exchange import REPLY_SIZE_BYTES
+from coordlib.node.gossip.member import MemberGossip
+from coordlib.wire.layout import INT_MAX
+
+__all__ = ["StoredMaps", "rows_of"]
+
+ADDED_PIECES_MIN: Final = 100
+"""The archive is rewritten from scratch once it has grown to twice its size plus this number of pieces."""
+
+_ETCD: Final = Place(1, 1)  # the source of changes from the archive
+
+
+def rows_of(block: bytes) -> list[list[bytes]]:
+    """Return the [map, key, state] rows in a block of the archive, or an empty list if the block is a checkpoint."""
+    content = cbor.decode(block)
+    return content if isinstance(content, list) else []
+
+
+class StoredMaps:
+    """
+    Keeps a member's replica of the eventual maps in sync with their archive in etcd.
+
+    Attributes:
+        is_loaded: True once the whole archive has been merged into the replica.
+        saved: The number of the replica's last change that has been saved to the archive.
+    """
+
+    def __init__(self, archive: Archive, gossip: MemberGossip) -> None:
+        self.archive = archive
+        self.replica = gossip.replica
+        self.is_loaded = False
+        self.saved = 0
+        self._gossip = gossip
+        self._label = b""  # the archive's label when the replica last contained all of it
+        self._written: tuple[object, ...] = ()  # guard, label, horizon and checkpoints of the last write
+        self._count_max = 0
+        gossip.saved_in_etcd(0)
+
+    @property
+    def is_current(self) -> bool:
+        """True if there is nothing to load from the archive or to save to it."""
+        replica = self.replica
+        return (
+            self._label == self.archive.label
+            and self.saved == replica.log.last
+            and self._gossip.wanted_horizon_ms <= replica.horizon_ms
+            and (not self.saved or self._written[-1] == self._gossip.horizon.checkpoints)
+        )
+
+    def load_gen(self) -> EtcdGen[bool]:
+        """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
+        label, replica, last = self.archive.label, self.replica, self.replica.log.last
+        (horizon_ms,) = self.archive.notes or [0]
+        if not last:
+            replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
+        is_full_reload = horizon_ms > replica.horizon_ms
+        checkpoints: list[tuple[int, int]] = []
+
+        def take(block: bytes) -> None:
+            content = cbor.decode(block)
+            if isinstance(content, int):
+                checkpoints.append((content, replica.log.last))
+            else:
+                replica.merge(content, _ETCD, is_everything=is_full_reload)
+                replica.has_news = True
+                self._gossip.reschedule()
+
+        if label != self._label or is_full_reload:
+            if not (yield from self.archive.read_gen(take)):
+                return False
+            if is_full_reload:
+                replica.sweep(last, horizon_ms)
+                replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
+            if not self.is_loaded:
+                self._gossip.horizon.inherit(checkpoints)
+            self._gossip.reschedule()
+        self._label, self.is_loaded = label, True
+        return True
+
+    def save_gen(self, guard: Compare) -> EtcdGen[bool]:
+        """
+        Write the replica's unsaved changes to the archive in etcd.
+
+        Return False if the condition `guard` no longer holds, or if another member has changed the archive.
+        """
+        archive, replica, gossip = self.archive, self.replica, self._gossip
+        if not (yield from self.load_gen()) or self._label != archive.label:
+            return False
+        last, checkpoints = replica.log.last, gossip.horizon.checkpoints
+        horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
+        is_added = (
+            self._written == (guard, archive.label, horizon_ms, checkpoints)
+            and archive.count < self._count_max
+        )
+        blocks = self._blocks(self.saved, ()) if is_added else self._blocks(0, checkpoints)
+        if not (yield from archive.write_gen(guard, blocks, [horizon_ms], is_added=is_added)):
+            return False
+        if not is_added:
+            self._count_max = 2 * archive.count + ADDED_PIECES_MIN
+        self.saved, self._label = last, archive.label
+        self._written = (guard, archive.label, horizon_ms, checkpoints)
+        replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
+        gossip.saved_in_etcd(last)
+        return True
+
+    def _blocks(self, since: int, checkpoints: Iterable[tuple[int, int]]) -> Iterator[bytes]:
+        """
+        Encode the replica's changes after change number `since`, and its `checkpoints`, as blocks for the archive.
+
+        A block is either a list of [map, key, state] rows, or the time of a checkpoint that covers all earlier blocks.
+        This format is stored in etcd, so it must not change.
+        """
+        for time_ms, end in (*checkpoints, (None, INT_MAX)):
+            is_complete = False
+            while since < end and not is_complete:
+                rows, up_to, is_complete = self.replica.unsaved(since, REPLY_SIZE_BYTES)
+                since = min(up_to, end)
+                yield cbor.encode([(id, key, state) for id, key, number, state in rows if number <= end])
+            if time_ms is not None:
+                yield cbor.encode(time_ms)

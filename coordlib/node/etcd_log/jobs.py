@@ -1,0 +1,98 @@
+"""Runs a member's etcd operations concurrently, each with at most one request in flight. This module performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.node.etcd_log.keyring import DamagedValue
+from coordlib.node.etcd_log.layout import EtcdGen
+from coordlib.node.etcd_log.requests import EtcdReply, EtcdRequest, Failed
+from coordlib.operations.backoff import backoff
+
+__all__ = ["NEVER", "Job"]
+
+NEVER: Final = 1 << 62
+RETRY_MS_MIN: Final = 20
+RETRY_MS_MAX: Final = 320
+
+
+class Job:
+    """
+    A multi-step etcd operation that is started whenever it becomes due.
+
+    After a failed request or a damaged value, the job backs off and then starts again from the beginning.
+
+    Args:
+        send: A function that sends a request and returns its number.
+        on_damage: Called with the error when a value is damaged. It may raise that error.
+        due_ms: A function that returns when the job should start, or `NEVER` if there is nothing to do.
+        is_long: If True, resend a failed request instead of restarting the whole operation.
+
+    Attributes:
+        number: The number of the request in flight, or 0 if there is none.
+        problem: The reason why the last request failed.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[EtcdRequest], int],
+        on_damage: Callable[[DamagedValue], None],
+        due_ms: Callable[[], int],
+        begin: Callable[[], EtcdGen[None]],
+        *,
+        is_long: bool = False,
+    ) -> None:
+        self.number = 0
+        self.problem = ""
+        self._send = send
+        self._on_damage = on_damage
+        self._due_ms = due_ms
+        self._begin = begin
+        self._is_long = is_long
+        self._running: tuple[EtcdGen[None], EtcdRequest] | None = None
+        self._failures = self._paused_until_ms = 0
+
+    @property
+    def deadline(self) -> int:
+        """The time at which `run` should next be called."""
+        return NEVER if self.number else max(self._paused_until_ms, 0 if self._running else self._due_ms())
+
+    def run(self, now: int) -> None:
+        if self._running is None:
+            self._step(self._begin(), None, now)
+        else:
+            self.number = self._send(self._running[1])
+
+    def replied(self, reply: EtcdReply, now: int) -> None:
+        assert self._running is not None
+        self.number = 0
+        if isinstance(reply, Failed):
+            if not self._is_long:
+                self.cancel()
+            self._pause(reply.reason, now)
+        else:
+            self._step(self._running[0], reply, now)
+
+    def _pause(self, problem: str, now: int) -> None:
+        self.problem = problem
+        self._paused_until_ms = now + backoff(self._failures, RETRY_MS_MIN, RETRY_MS_MAX)
+        self._failures += 1
+
+    def cancel(self) -> None:
+        """Abandon the running operation. etcd may still execute its last request."""
+        if self._running is not None:
+            self._running[0].close()
+        self._running, self.number, self.problem = None, 0, ""
+
+    def _step(self, operation: EtcdGen[None], reply: EtcdReply | None, now: int) -> None:
+        self._running = None
+        try:
+            request = operation.send(reply)
+        except StopIteration:
+            self.problem, self._failures = "", 0
+        except DamagedValue as error:
+            self._on_damage(error)
+            self._pause(error.message, now)
+        else:
+            self._running, self.number = (operation, request), self._send(request)

@@ -1,0 +1,169 @@
+"""The kernel of a diskless member, whose log is stored in etcd. This module performs no I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from coordlib import cbor
+from coordlib.config.model import MemberSettings
+from coordlib.errors import Overloaded, UsageError
+from coordlib.eventual.replica import Replica
+from coordlib.machine.commands import COMMANDS, decode_command
+from coordlib.machine.limits import Limits
+from coordlib.machine.members import MemberRegistry
+from coordlib.machine.streams import Streams
+from coordlib.node.etcd_log.events import LIMIT_NAME, EventQuota
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.log import EtcdLog
+from coordlib.node.etcd_log.peers import EtcdPeers
+from coordlib.node.member.group import AppliedListener
+from coordlib.node.member.kernel import MemberKernel
+from coordlib.quotas import Quotas
+from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
+from coordlib.storage.memory import MemoryEvents
+from coordlib.wire.keys import ClusterKeys
+
+__all__ = ["EtcdKernel"]
+
+
+class EtcdKernel(MemberKernel):
+    """
+    The kernel of a member whose log is stored in etcd.
+
+    It never produces disk effects. The driver collects the requests for etcd from the `log` attribute instead.
+
+    Args:
+        settings: The member's settings, with its name and endpoint filled in.
+
+    Attributes:
+        run_id: A random id for this run, which is used instead of the disk id in handshakes.
+    """
+
+    log: EtcdLog
+
+    def __init__(
+        self,
+        settings: MemberSettings,
+        *,
+        keys: ClusterKeys,
+        replica: Replica,
+        random_bytes: Callable[[int], bytes],
+        watch_process: Callable[[str], bool],
+        wall_offset_ms: Callable[[], int],
+        clock: Callable[[], int],
+        now: int,
+        limits: Limits | None = None,
+        on_applied: AppliedListener | None = None,
+    ) -> None:
+        self.run_id = random_bytes(16)
+        self._settings = settings
+        self._are_maps_kept = False
+        self._memory_events = MemoryEvents()
+        self._keyring = Keyring(keys, random_bytes)
+        super().__init__(
+            node_id=settings.node,
+            members={settings.node: settings.endpoint},
+            timing=settings.timing,
+            tuning=settings.tuning,
+            limits=limits or Limits(),
+            # A placeholder cluster id lets the member start immediately. `EtcdLog` then finds or creates the real
+            # cluster.
+            identity=DiskIdentity(FORMAT_VERSION, settings.node, self.run_id, settings.cluster, b"etcd", ()),
+            recovered=None,
+            snapshot=(),
+            events=self._memory_events,
+            replica=replica,
+            random_bytes=random_bytes,
+            random_ticks=min,
+            watch_process=watch_process,
+            wall_offset_ms=wall_offset_ms,
+            clock=clock,
+            now=now,
+            group=settings.group,
+            on_applied=on_applied,
+        )
+
+    def _enter_cluster(self, recovered: RecoveredGroup | None, snapshot: Iterable[bytes]) -> None:
+        machine = self._make_machine(())
+        machine.admit_events = self._admit_events
+        peers = EtcdPeers(self.peers, self._keyring, self.out, self._met)
+        self.log = self._consensus = EtcdLog(
+            self._settings,
+            self._keyring,
+            peers,
+            self.gossip,
+            self.out,
+            machine,
+            self._memory_events,
+            self._now,
+        )
+        self.group = self._make_group(self.log, machine)
+        self._quota = EventQuota(self.group, self._memory_events, self._tuning.etcd_events_limit)
+        self.group.service.check_known = self._check_command
+        self.group.service.operate = self._operate
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        return self._keyring.cluster_uuid
+
+    def _check_command(self, command: bytes) -> None:
+        number = cbor.read(command)[0]  # or a guard
+        declared = (
+            COMMANDS[number] if type(number) is int else decode_command(command, self.group.machine.limits)[0]
+        )
+        if declared.kind is MemberRegistry:
+            raise UsageError(
+                "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. Start "
+                "or stop a process instead"
+            )
+        self.profiles.check_known(self.group.machine, command)
+
+    def _admit_events(self, size_bytes: int) -> None:
+        machine = self.group.machine
+        if machine.kind(Streams).next == 1:
+            self.profiles.check_known(machine, Streams.introduce.encode())
+            if self.group.service.propose_internal(Streams.introduce.encode(), self._now) is None:
+                raise Overloaded("the log accepts no entries at the moment; back off and retry")
+        self._quota.admit(size_bytes)
+
+    def _quotas(self) -> Quotas:
+        return super()._quotas() | {LIMIT_NAME: (self._quota.used_bytes, self._quota.limit_bytes)}
+
+    def _every_second(self, now: int) -> None:
+        super()._every_second(now)
+        self._quota.tick(now)
+
+    def _met(self, name: str) -> None:
+        self._link_up(name)
+        if name == self.log.leader:
+            self._report_status(self._now)
+
+    def stranger_messages(self, name: str, route: bytes, messages: Sequence[tuple[int, Any]]) -> None:
+        """Ignore messages from an unknown node, because membership is determined only by etcd."""
+
+    def _answers(self, name: str) -> bool:
+        return name == self.node_id or self.can_reach(name)
+
+    def _is_staying(self, name: str) -> bool:
+        return True  # no member is ever removed
+
+    def _reconfigure(self, now: int) -> None:
+        """Do nothing, because members that use etcd do not vote and so have no Raft configuration."""
+
+    def _try_to_leave(self, *, is_overdue: bool) -> bool:
+        """
+        Return True once this closing member can stop, or its deadline for closing has passed.
+
+        Before it stops, the member waits until etcd or the leader has its changes to eventual maps. A copy on another
+        follower is not enough, because that follower may be closing too.
+        """
+        self.gossip.seal()
+        self._are_maps_kept |= self.gossip.is_kept_by(self.log.leader)
+        if is_overdue:
+            if not self._are_maps_kept:
+                text = "this member stops before etcd has its latest changes of eventual maps: unflushed writes may be lost"
+                self.out.log(logging.ERROR, "eventual.not-saved", text)
+            return True
+        return self._are_maps_kept and not self._hand_over() and self.log.leave()

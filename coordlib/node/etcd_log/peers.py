@@ -1,0 +1,105 @@
+"""
+Tracks the members of a cluster in etcd, which are the processes that have a key under `members/`.
+
+This module performs no I/O.
+
+Members discover each other at different times, and drop messages from members that they have not discovered yet. A peer
+is therefore trusted only after its announcement arrives, which shows that the discovery is mutual. The run id is used
+in place of the disk id.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from coordlib.machine.members import MemberRecord
+from coordlib.node.effects import Effects
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.layout import MEMBERS, MemberEntry, members_in
+from coordlib.node.raft_log.peers import Peers
+from coordlib.wire.messages import Announce
+
+__all__ = ["EtcdPeers"]
+
+
+class EtcdPeers:
+    """
+    Tracks the other members that are registered in etcd, and introduces this member to each of them.
+
+    Args:
+        on_met: Called with the name of a member that now accepts our messages, but may have dropped earlier ones.
+
+    Attributes:
+        members: The registered members, as of the last poll of etcd.
+    """
+
+    def __init__(self, peers: Peers, keyring: Keyring, out: Effects, on_met: Callable[[str], None]) -> None:
+        membership = peers.membership
+        self.run_id = peers.disk.identity.disk_id
+        self.members: dict[str, MemberEntry] = {}
+        self._peers = peers
+        self._keyring = keyring
+        self._out = out
+        self._on_met = on_met
+        self._record = MemberRecord(membership.node_id, membership.endpoints[membership.node_id], self.run_id)
+        self._values: dict[bytes, bytes] = {}
+        membership.replace([self._record])
+
+    def take(self, found: Mapping[bytes, bytes]) -> None:
+        """Update the list of members from `found`, the keys and values returned by a poll of etcd."""
+        self._peers.is_formed = True
+        values = {key: value for key, value in found.items() if key.startswith(MEMBERS)}
+        if values == self._values:
+            return
+        self._values = values
+        self.members = members_in(values, self._keyring)
+        if strays := values.keys() - {MEMBERS + name.encode() for name in self.members}:
+            text = (
+                f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
+            )
+            self._out.log(logging.WARNING, "etcd.stray-key", text)
+        records = {
+            name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
+            for name, member in self.members.items()
+        }
+        self._peers.membership.replace((records | {self._record.name: self._record}).values())
+
+    @property
+    def namesake(self) -> MemberEntry | None:
+        """The entry of another process that is registered under this member's name, or None if there is none."""
+        member = self.members.get(self._record.name)
+        return member if member is not None and member.run_id != self.run_id else None
+
+    def connected(self) -> list[str]:
+        return [name for name, peer in self._peers.known.items() if peer.is_up and peer.is_trusted]
+
+    def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        self._peers.known[name].is_trusted &= is_same_run
+        self._announce(name, wants_answer=True)
+
+    def peer_down(self, name: str) -> None:
+        """Do nothing, because a member counts as gone only when its key disappears from etcd."""
+
+    def remind(self) -> None:
+        for name, peer in self._peers.known.items():
+            if peer.is_up and not peer.is_trusted:
+                self._announce(name, wants_answer=True)
+
+    def receive(self, name: str, message: Any, now: int) -> bool:
+        if type(message) is not Announce:
+            return False
+        peer = self._peers.known[name]
+        peer.announce, peer.is_trusted = message, True
+        if peer.is_up:
+            if message.wants_answer:
+                self._announce(name, wants_answer=False)
+            self._on_met(name)
+        return True
+
+    def _announce(self, name: str, *, wants_answer: bool) -> None:
+        self._out.send(name, self._peers.profile)
+        self._out.send(
+            name, self._peers.announcement(name)._replace(known_disks=(), wants_answer=wants_answer)
+        )

@@ -1,0 +1,153 @@
+"""
+Converts log entries to and from the records that are stored in etcd. This module performs no I/O.
+
+A record is stored as [previous position, term, piece, is_last]. Concatenated, the pieces of a batch form [index of the
+first entry, data of each entry]. An entry without data starts a term.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from coordlib import cbor
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.layout import Position, cut, record_key
+from coordlib.raft.messages import Entry, EntryKind
+
+__all__ = ["Backlog", "Records"]
+
+GATHER_MS: Final = 2  # roughly the duration of one transaction
+
+
+class Records:
+    """
+    Decodes log records from etcd into entries, and tracks how far this member has read.
+
+    Attributes:
+        position, term: The position and term of the last record.
+        index: The index of the last complete entry.
+        committed: The entries that are waiting to be applied. See `OrderedLog`.
+    """
+
+    def __init__(self, keyring: Keyring) -> None:
+        self.committed: deque[Entry] = deque()
+        self._keyring = keyring
+        self.restart(0, 0, Position())
+
+    def restart(self, index: int, term: int, position: Position) -> None:
+        """
+        Continue reading at `position` after loading a snapshot.
+
+        Entries that the snapshot already covers will be skipped.
+        """
+        self.index, self.term, self.position = index, term, position
+        self.committed.clear()
+        self._pieces: list[bytes] = []
+        self._ends = deque([(index, term, position)])  # where each batch ends, from the last applied one
+
+    def end_before(self, index: int) -> tuple[int, Position]:
+        """
+        Return the term and record position from which to resume reading the log after a snapshot at `index`.
+
+        This is the end of the last batch of entries that the snapshot covers completely.
+
+        Earlier batches are forgotten, so later calls must not pass a lower index.
+        """
+        while len(self._ends) > 1 and self._ends[1][0] <= index:
+            self._ends.popleft()
+        return self._ends[0][1:]
+
+    @property
+    def next_key(self) -> bytes:
+        return record_key(self.position.number + 1)
+
+    def seal(self, term: int, piece: bytes, is_last: bool) -> bytes:
+        """Encode and encrypt `piece` as the next record of the log."""
+        return self._keyring.seal(self.next_key, cbor.encode((self.position.encode(), term, piece, is_last)))
+
+    def take(self, value: bytes) -> bool:
+        """
+        Decode `value` as the next log record, and add any entries that it completes to `committed`.
+
+        Return False if the record does not follow the previous one, which means that the log has diverged.
+        """
+        before, term, piece, is_last = cbor.read(self._keyring.open(self.next_key, value))
+        if before != self.position.encode():
+            return False
+        if term != self.term:
+            self._pieces.clear()  # the previous leader did not finish its entry
+        self.position, self.term = self.position.after(value), term
+        self._pieces.append(piece)
+        if is_last:
+            first, batch = cbor.read(b"".join(self._pieces))
+            self._pieces.clear()
+            for index, data in enumerate(batch, first):
+                if index > self.index:
+                    self.index = index
+                    self.committed.append(
+                        Entry(term, index, EntryKind.COMMAND if data else EntryKind.NOOP, data)
+                    )
+            self._ends.append((self.index, term, self.position))
+            self.end_before(self.index - len(self.committed))
+        return True
+
+
+class Backlog:
+    """
+    The entries that the leader has accepted, but that etcd has not yet confirmed.
+
+    Attributes:
+        last_index: The index of the newest entry.
+        sent_index: The index of the newest entry that may have reached etcd.
+        size_bytes: The total size of the entries after `sent_index`.
+    """
+
+    def __init__(self, index: int, piece_size_bytes: int) -> None:
+        self.last_index = self.sent_index = index
+        self.size_bytes = self._batch_count = self._due_ms = 0
+        self._piece_size_bytes = piece_size_bytes
+        self._entries: deque[bytes] = deque()
+        self._pieces: deque[tuple[bytes, bool]] = deque()
+
+    def __bool__(self) -> bool:
+        return bool(self._entries or self._pieces)
+
+    def due_ms(self, now: int) -> int:
+        """
+        Return the time at which the next log record should be written to etcd.
+
+        After a large batch, the write is delayed briefly so that more entries can accumulate.
+        """
+        if self._pieces or len(self._entries) >= self._batch_count // 4:
+            return 0
+        self._due_ms = self._due_ms or now + GATHER_MS
+        return self._due_ms
+
+    def add(self, data: bytes) -> int:
+        """Queue an entry with the given `data`, and return its log index."""
+        self._entries.append(data)
+        self.size_bytes += len(data)
+        self.last_index += 1
+        return self.last_index
+
+    def next_piece(self) -> tuple[bytes, bool]:
+        """
+        Return (piece, is_last) for the next record to write.
+
+        The result stays the same until `written` is called, because an earlier attempt to write it may still succeed.
+        """
+        if not self._pieces:
+            batch = [self._entries.popleft()]
+            size_bytes = len(batch[0])
+            while self._entries and size_bytes + len(self._entries[0]) < self._piece_size_bytes * 3 // 4:
+                batch.append(self._entries.popleft())  # leave a quarter for encoding overhead
+                size_bytes += len(batch[-1])
+            self._pieces += cut(cbor.encode((self.sent_index + 1, batch)), self._piece_size_bytes)
+            self.sent_index += len(batch)
+            self._batch_count, self._due_ms = len(batch), 0
+            self.size_bytes -= size_bytes
+        return self._pieces[0]
+
+    def written(self) -> None:
+        self._pieces.popleft()

@@ -1,6 +1,0 @@
-"""
-The log that the members keep on their own disks. Like `node.etcd`, it implements `node.common.ordered_log`.
-
-Start reading at `replicated_log`, which connects `coordlib.raft` to the `peers` and to the `transfer` of snapshots.
-`formation` takes its place until there is a cluster.
-"""

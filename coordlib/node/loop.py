@@ -1,0 +1,551 @@
+"""
+The node thread, which is the only code that touches sockets, files and clocks. Members and clients run the same loop.
+
+The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
+the kernel, fires the timers, and carries out the effects. In the meantime, the next batch accumulates in the queues.
+The parts that differ between members and clients are in `member.driver` and `client.driver`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from coordlib.config.model import ClientSettings, MemberSettings
+from coordlib.errors import ClusterClosed, CoordError, FatalError, InvariantViolation, StartError
+from coordlib.escaping import escape_record
+from coordlib.eventual.clock import HybridClock
+from coordlib.eventual.replica import Replica
+from coordlib.node.effects import Effects, LogEvent
+from coordlib.node.network.connection import PeerListener
+from coordlib.node.network.links import Links
+from coordlib.node.timers import NEVER, Timer
+from coordlib.operations.pool import WorkerPool
+from coordlib.sharding import place_of
+from coordlib.system import fork, monotonic_ms
+from coordlib.wire.channel import ChannelIdentity
+from coordlib.wire.keys import ClusterKeys, load_cryptography
+from coordlib.wire.transport import (
+    FrameTransport,
+    TransportEvent,
+    TransportKeys,
+    TransportSettings,
+    find_transport,
+)
+
+__all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
+
+log = logging.getLogger("coordlib")
+
+POLLED_MAX: Final = 500
+"""The number of events in one poll at which timers are postponed, because more input is probably waiting."""
+
+POSTPONED_MS_MAX: Final = 50
+"""How long timers may be postponed in this way, so that a flood of input cannot stop the heartbeats."""
+
+STALL_MS: Final = 100  # Waking up later than this counts as a stall (see `_wait_and_turn`).
+DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
+WARN_EVERY_MS: Final = 60_000
+NO_QUORUM_MS: Final = 3000  # Log why there is no leader after this time, which is longer than an election.
+STOP_GRACE_SECONDS: Final = 5.0  # Added to the stop timeout, for closing files and sockets.
+SIGNAL_LATENCY_SECONDS: Final = 0.25
+# How long to wait for log handlers, unless they are still busy with earlier records.
+LOG_WAIT_SECONDS: Final = 0.1
+LOG_IDLE_SECONDS: Final = 1.0  # the logging thread exits after being idle for this long
+LOG_BACKLOG_MAX: Final = 1000  # records waiting for slow handlers; older ones are dropped
+RECENT_LOG_MAX: Final = 20  # the number of log lines included in the status
+
+
+def _handle(record: logging.LogRecord) -> None:
+    """
+    Pass a log record to the application's handlers, protecting coordlib's threads from slow or failing handlers.
+
+    This function replaces `Logger.handle` on the "coordlib" logger.
+    """
+    thread = threading.current_thread()
+    if isinstance(thread, _NodeThread):
+        thread.log(record)
+        return
+    try:
+        logging.Logger.handle(log, record)
+    except BaseException:
+        if not thread.name.startswith("coordlib-"):
+            raise
+        logging.Handler().handleError(record)  # prints to standard error
+
+
+log.handle = _handle  # type: ignore[method-assign]
+log.addFilter(escape_record)
+
+
+class _NodeThread(threading.Thread):
+    """A thread whose log records are handled on another thread, so that a hanging log file cannot delay session timers."""
+
+    def __init__(self, target: Callable[[], None], name: str) -> None:
+        super().__init__(target=target, name=name, daemon=True)
+        self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
+        self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
+        self._written = Flag()  # set when the latest call of `_write` finishes
+        self._written.set()
+
+    def close_log(self) -> None:
+        """Shut down the logging thread after the last record, without waiting for a handler that hangs."""
+        self._writer.close(LOG_WAIT_SECONDS, drain=True)
+
+    def log(self, record: logging.LogRecord) -> None:
+        self._records.append(record)
+        if self._writer.backlog > 1:
+            return  # a call of `_write` is already queued
+        was_idle, written = self._written.is_set(), Flag()
+        try:
+            self._writer.submit(partial(self._write, written))
+        except RuntimeError:  # no thread is available, or the interpreter is shutting down
+            logging.Logger.handle(log, self._records.pop())
+            return
+        self._written = written
+        if was_idle:
+            written.wait(LOG_WAIT_SECONDS)  # Normally, the record is written before the node's next action.
+
+    def _write(self, written: Flag) -> None:
+        while self._records:
+            _handle(self._records.popleft())
+        written.set()
+
+
+def wall_ms() -> int:
+    """Return the wall-clock time in milliseconds since 1970. Use it for dates, never for deadlines."""
+    return time.time_ns() // 1_000_000
+
+
+class Flag:
+    """
+    A one-shot equivalent of `threading.Event` that is safe to use from a signal handler.
+
+    An `Event` contains a lock. If a signal handler interrupts the thread that holds that lock, any other thread that
+    calls `set` blocks until the handler returns, which is a deadlock if the handler is waiting for that thread.
+    """
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiting = threading.Lock()
+        self._waiting.acquire()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        with contextlib.suppress(RuntimeError):  # the flag was already set
+            self._waiting.release()
+
+    def wait(self, timeout_seconds: float) -> bool:
+        """Wait up to `timeout_seconds` for the flag to be set, and return True if it is."""
+        deadline = time.monotonic() + timeout_seconds
+        while not self._is_set and (left := deadline - time.monotonic()) > 0:
+            # Use short waits, because Python handles a signal that arrives just before a wait only after the wait
+            # returns.
+            if self._waiting.acquire(timeout=min(left, SIGNAL_LATENCY_SECONDS)):
+                self.set()  # wake the next waiting thread
+        return self._is_set
+
+
+class Kernel(PeerListener, Protocol):
+    """The interface through which the node loop drives the I/O-free logic of a member or a client."""
+
+    @property
+    def has_usable_leader(self) -> bool: ...
+
+    @property
+    def deadline(self) -> int: ...
+
+    def tick(self, now: int) -> None: ...
+
+    def was_late(self, late_ms: int, now: int) -> None: ...
+
+    def begin_close(self, now: int, deadline_ms: int) -> None: ...
+
+    def has_left(self, now: int) -> bool: ...
+
+    def status(self, now: int) -> dict[str, Any]: ...
+
+
+K = TypeVar("K", bound=Kernel)
+
+
+class BaseDriver(Generic[K]):
+    """
+    Base class for the node threads of members and clients.
+
+    The public methods may be called from any thread, and from a signal handler regardless of what it has interrupted.
+
+    Attributes:
+        start_error: The error that stopped the node before it first had a leader.
+        fatal: The error that stopped the node after it had started.
+    """
+
+    clock: Callable[[], int] = staticmethod(monotonic_ms)
+    wall_clock: Callable[[], int] = staticmethod(wall_ms)
+    _reconnect_ms_max: int
+    _ping_ms = 1000  # the interval at which the transport probes its connections
+    _timers_due_ms = NEVER  # when postponed timers must run
+    _busy: str  # why the node thread may be late
+
+    def __init__(self, name: str, settings: MemberSettings | ClientSettings) -> None:
+        self.start_error: CoordError | None = None
+        self.fatal: CoordError | None = None
+        self.late_ms_max = 0
+        self.name = name
+        self._shard_text = f" (shard {place_of(settings.group)[0]})" if settings.group else ""
+        # Do this before anything is opened, so that an error leaves no port or file open.
+        self._keys = ClusterKeys.from_secrets(
+            settings.secrets, settings.cluster, is_client=isinstance(settings, ClientSettings)
+        )
+        self._make_transport = find_transport(settings.transport)
+        self._needs_keys = getattr(self._make_transport, "needs_keys", True)
+        load_cryptography()  # load it here, because coordlib's threads never import modules
+        self.replica = Replica(
+            _random_id(),
+            HybridClock(monotonic_ms, wall_ms()),
+            threading.RLock(),
+            size_bytes_max=settings.tuning.eventual_size_bytes_max,
+        )
+        self._questions: deque[Callable[[], None]] = deque()
+        self._thread: threading.Thread | None = None
+        self._beginning = threading.Lock()  # Acquired once, by the node thread or by a stop that precedes it.
+        self._started = Flag()
+        self._stop_deadline_ms: int | None = None  # set when the node is asked to stop
+        self._stopped = Flag()
+        self._recent_log: deque[tuple[int, str]] = deque(maxlen=RECENT_LOG_MAX)
+        self._late_warned_ms = 0
+        self._quorum_warning_ms = 0  # when to warn if there is still no leader
+        self._quorum_timer = Timer(0)
+        # Opened by the node thread.
+        self._transport: FrameTransport | None = None
+        self._links: Links | None = None
+        self._kernel: K | None = None
+
+    # -- life ----------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Start the node thread without waiting for it. The node keeps trying to reach the cluster until it is stopped."""
+        thread = self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
+        fork.register(self)
+        thread.start()  # not `self._thread`: a signal handler may have replaced it, see `_wake_or_begin`
+
+    def begin_stop(self, timeout_seconds: float) -> None:
+        """Ask the node thread to stop within `timeout_seconds`, without waiting for it."""
+        if self._stop_deadline_ms is None:
+            self._stop_deadline_ms = monotonic_ms() + max(0, round(timeout_seconds * 1000))
+        self._wake()
+
+    def stop(self, timeout_seconds: float) -> None:
+        """
+        Stop the node, and close its files and sockets.
+
+        The node first gets up to `timeout_seconds` to close its session or hand over the leadership. Calling this
+        method again has no effect.
+        """
+        self.begin_stop(timeout_seconds)
+        if self._beginning.acquire(blocking=False):
+            self._end()  # the node thread will exit as soon as it starts
+        elif self._thread is not threading.current_thread():
+            self._stopped.wait(timeout_seconds + STOP_GRACE_SECONDS)
+
+    def wait_for_start(self, timeout_seconds: float) -> bool:
+        """Wait up to `timeout_seconds` for the node to find a leader or to stop. Return False on timeout."""
+        return self._started.wait(timeout_seconds)
+
+    def wait_for_end(self, timeout_seconds: float) -> bool:
+        """Wait up to `timeout_seconds` for the node to stop. Return False on timeout."""
+        return self._stopped.wait(timeout_seconds)
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and not self._stopped.is_set()
+
+    @property
+    def error(self) -> CoordError | None:
+        """The error that stopped the node, or None if it is still running or was asked to stop."""
+        return self.fatal or (None if isinstance(self.start_error, ClusterClosed) else self.start_error)
+
+    @property
+    def has_opened(self) -> bool:
+        """True once the node has opened its files and sockets."""
+        return self._kernel is not None
+
+    def after_fork_in_child(self) -> None:
+        """Erase the keys in a forked child. The driver cannot be used afterwards."""
+        if self._links is not None:
+            self._links.wipe()
+        self._keys.wipe()
+
+    # -- questions -----------------------------------------------------------------------------------------
+
+    def ask(self, question: Callable[[], Any], timeout_seconds: float) -> Any:
+        """Run a short function in the node thread, where it can safely access the kernel, and return its result."""
+        done = Flag()
+        answer: list[Any] = []
+
+        def run() -> None:
+            try:
+                answer.append(question())
+            finally:
+                done.set()
+
+        self._questions.append(run)
+        self._wake_or_begin()
+        deadline = monotonic_ms() + round(timeout_seconds * 1000)
+        while not done.wait(SIGNAL_LATENCY_SECONDS):
+            if self._stopped.is_set():
+                raise self.fatal or self.start_error or ClusterClosed("the node has stopped")
+            if monotonic_ms() >= deadline:
+                break
+        if not answer:
+            raise StartError(f"the node thread does not answer: {self._busy}")
+        return answer[0]
+
+    def _ask_later(self, question: Callable[[K, int], None]) -> None:
+        def run() -> None:
+            assert self._kernel is not None
+            question(self._kernel, self.clock())
+
+        self._questions.append(run)
+        self._wake()
+
+    def stats(self, timeout_seconds: float = 5.0) -> dict[str, Any]:
+        """Return the kernel's status together with the transport's counters."""
+
+        def question() -> dict[str, Any]:
+            assert self._kernel is not None
+            return {**self._kernel.status(monotonic_ms()), **self._wire_status()}
+
+        answer: dict[str, Any] = self.ask(question, timeout_seconds)
+        return answer
+
+    def _wire_status(self) -> dict[str, Any]:
+        links, transport = self._links, self._transport
+        assert links is not None and transport is not None
+        return {
+            "wire": {**links.counters, **transport.counters()},
+            "wire_problems": dict(links.problems),
+            "late_ms_max": self.late_ms_max,
+            "keys": links.keys_status(),
+            "wall_ms": self.wall_clock(),
+            "recent_log": [[self.clock() - time_ms, text] for time_ms, text in self._recent_log.copy()],
+        }
+
+    def _wake(self) -> None:
+        if self._transport is not None:
+            self._transport.wake()
+
+    def _wake_or_begin(self) -> None:
+        if self._transport is not None:
+            self._transport.wake()
+        elif self._thread is None or not self._thread.is_alive():
+            # A signal handler has interrupted `begin`, and would wait for a thread that cannot start. Only one of the
+            # two threads continues.
+            self.begin()
+
+    # -- the node thread -----------------------------------------------------------------------------------
+
+    def _main(self) -> None:
+        if not self._beginning.acquire(blocking=False):
+            return
+        self._thread = threading.current_thread()
+        try:
+            self._open()
+            self._loop()
+        except CoordError as error:
+            self._failed(error)
+        except BaseException as error:
+            log.exception("coordlib: the node thread failed", extra={"event": "node.bug"})
+            self._failed(InvariantViolation(f"a bug in coordlib stopped this node: {error!r}"))
+        finally:
+            self._end()
+
+    def _end(self) -> None:
+        try:
+            self._close()
+        except Exception:
+            # Continue, because otherwise callers would wait for this node for ever.
+            log.exception("coordlib: the node could not close cleanly", extra={"event": "node.bug"})
+        if not self._started.is_set() and self.start_error is None:
+            self.start_error = ClusterClosed("closed while starting")
+        if isinstance(self._thread, _NodeThread):
+            self._thread.close_log()
+        self._stopped.set()
+        self._started.set()
+        self._questions.clear()
+
+    def _failed(self, error: CoordError) -> None:
+        if self._started.is_set():
+            self.fatal = error if isinstance(error, FatalError) else FatalError(str(error))
+        else:
+            self.start_error = error
+
+    def _open(self) -> None:
+        """Open the transport and everything else that the node needs."""
+        raise NotImplementedError
+
+    def _open_transport(self) -> FrameTransport:
+        keys = self._keys.curve if self._needs_keys else ()
+        settings = TransportSettings(
+            keys=tuple(TransportKeys(*pair) for pair in keys),
+            heartbeat_interval_ms=self._ping_ms,
+            reconnect_interval_ms_max=self._reconnect_ms_max,
+        )
+        self._transport = transport = self._make_transport(settings)
+        return transport
+
+    def _make_links(self, kernel: K, cluster: str, disk_id: bytes = b"") -> Links:
+        """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
+        assert self._transport is not None
+        identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
+        return Links(
+            self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock
+        )
+
+    def _close(self) -> None:
+        """Close all resources, even if closing one of them raises an error."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._keys.wipe)
+            for resource in self._resources():
+                if resource is not None:
+                    stack.callback(resource.close)
+            stack.callback(fork.unregister, self)
+
+    def _resources(self) -> list[Any]:
+        """Return the resources to close when the node stops. They are closed in reverse order."""
+        return [self._transport]
+
+    def _carry_out(self, kernel: K, now: int) -> None:
+        """Perform the I/O that the kernel has requested, until it requests no more."""
+        raise NotImplementedError
+
+    def _take_input(self, kernel: K, now: int) -> None:
+        """Pass the kernel any input that does not come from the transport."""
+        raise NotImplementedError
+
+    def _why_no_quorum(self) -> list[str]:
+        """Return human-readable lines that explain why this node has no contact with a leader."""
+        raise NotImplementedError
+
+    def _loop(self) -> None:
+        transport, links, kernel = self._transport, self._links, self._kernel
+        assert transport is not None and links is not None and kernel is not None
+        transport.wake()  # other threads may have left input while there was no transport to wake
+        now = monotonic_ms()
+        self._quorum_warning_ms = now + NO_QUORUM_MS
+        kernel.timers.add({self._quorum_timer: partial(self._check_quorum, kernel)})
+        while self._stop_deadline_ms is None and not self._started.is_set():
+            now = self._wait_and_turn(transport, kernel, links, now)
+            if kernel.has_usable_leader:
+                self._started.set()
+        while self._stop_deadline_ms is None:
+            now = self._wait_and_turn(transport, kernel, links, now)
+        # One more turn takes the input that callers submitted before they asked for the stop.
+        transport.wake()
+        now = self._wait_and_turn(transport, kernel, links, now)
+        kernel.begin_close(now, self._stop_deadline_ms)
+        self._carry_out(kernel, now)
+        while not kernel.has_left(now):
+            now = self._wait_and_turn(transport, kernel, links, now)
+        self._carry_out(kernel, now)
+
+    def _wait_and_turn(self, transport: FrameTransport, kernel: K, links: Links, before: int) -> int:
+        """
+        Sleep until there is input or a timer is due, and then run one iteration of the node's event loop.
+
+        Return the current time, which the caller passes as `before` in the next call.
+        """
+        timeout_ms = kernel.deadline - before
+        if timeout_ms < 0:
+            timeout_ms = 0
+        events = transport.poll(timeout_ms / 1000)
+        now = monotonic_ms()
+        late_ms = now - before - timeout_ms
+        if late_ms > STALL_MS:
+            # This process was paused, including the threads that fill the queues. Receive the delayed messages before
+            # any timer fires, or a leader whose heartbeats are still queued would appear to have failed.
+            events += transport.poll(DRAIN_MS_MAX / 1000)
+            self._was_late(late_ms, now)
+        return self._turn(kernel, links, events, now, late_ms)
+
+    def _turn(self, kernel: K, links: Links, events: Sequence[TransportEvent], now: int, late_ms: int) -> int:
+        """
+        Run one iteration of the node's event loop: process input, fire timers, and perform the resulting I/O.
+
+        Return the time at which the timers ran. The simulator also calls this method.
+        """
+        if events:
+            links.receive(events, now)
+        self._take_input(kernel, now)
+        if len(events) >= POLLED_MAX and now < self._timers_due_ms:
+            self._timers_due_ms = min(self._timers_due_ms, now + POSTPONED_MS_MAX)
+        else:
+            self._timers_due_ms = NEVER
+            # Read the clock again, because a lease may only answer reads that arrived before the clock was read.
+            now = self.clock()
+            if late_ms > 0:
+                kernel.was_late(late_ms, now)
+            kernel.tick(now)
+        while self._questions:  # before the effects, since a question may cause some
+            self._questions.popleft()()
+        self._carry_out(kernel, now)
+        if links.faults.events:
+            self._log(links.faults.events)
+            links.faults.events.clear()
+        return now
+
+    def _check_quorum(self, kernel: K, now: int) -> None:
+        """Log a warning if no leader has been available for a few seconds, and repeat it every minute."""
+        self._quorum_timer.set(now + NO_QUORUM_MS // 3)
+        if kernel.has_usable_leader or self._stop_deadline_ms is not None:
+            self._quorum_warning_ms = now + NO_QUORUM_MS
+        elif now >= self._quorum_warning_ms:
+            self._quorum_warning_ms = now + WARN_EVERY_MS
+            why = "; ".join(self._why_no_quorum())
+            self._log([LogEvent(logging.WARNING, "node.no-quorum", f"calls wait or fail: {why}", {})])
+
+    def _was_late(self, late_ms: int, now: int) -> None:
+        self.late_ms_max = max(self.late_ms_max, late_ms)
+        self._quorum_warning_ms = now + NO_QUORUM_MS  # the time of the pause does not count
+        if now - self._late_warned_ms > WARN_EVERY_MS and self._started.is_set():
+            self._late_warned_ms = now
+            log.warning(
+                "%s: the node thread did not run for %d ms: this process or its machine was paused, or %s",
+                self.label,
+                late_ms,
+                self._busy,
+                extra={"event": "node.late", "late_ms": late_ms},
+            )
+
+    def _send(self, out: Effects, links: Links) -> None:
+        sends, out.sends = out.sends, {}
+        for name, messages in sends.items():
+            links.send(name, messages)
+
+    @property
+    def label(self) -> str:
+        """The prefix of this node's log lines. It includes the shard, because each shard has its own terms and leaders."""
+        return self.name + self._shard_text
+
+    def _log(self, events: list[LogEvent]) -> None:
+        for event in events:
+            # A path may contain bytes that CBOR rejects.
+            text = event.message.encode(errors="replace").decode()
+            self._recent_log.append((self.clock(), text))
+            fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
+            extra = {"event": event.name, "node": self.name, **fields}
+            log.log(event.level, "%s: %s", self.label, event.message, extra=extra)
+
+
+def _random_id() -> int:
+    return int.from_bytes(os.urandom(8), "big") >> 1

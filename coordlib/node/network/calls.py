@@ -1,0 +1,643 @@
+"""
+Calls from one application to another over the connections between the nodes. This module performs no I/O.
+
+Each client has a `Calls` object, which sends the application's calls and delivers incoming calls to it. Each member has
+a `CallRouter`, which forwards calls. An application is addressed by its session. If the application accepts calls, its
+client sends a `Serving` message to every connected member, which gives those members a *route* to the session::
+
+    caller ───▶ member ───▶ callee                the member is connected to both
+    caller ───▶ member ───▶ member ───▶ callee    no member reaches both
+
+A client tries the leader first and then the other members. A member that has no route tries the other members. They
+forward the call only to their own clients, so it cannot loop. A call is retried on another route only if it was
+definitely not delivered. A call that may have been delivered is never resent, because only the caller can judge whether
+that is safe.
+
+A member *drains* before it stops. It reports new calls as undelivered, so that they take another route, and waits for the
+answers to those that it has forwarded. That alone would lose the messages that are in transit when its connections close, so
+it also sends each possible caller a *stop notice*: a call to session 0, which no application has. The receiver stops using
+this member for calls, and answers "unreachable". Connections preserve order, so the answer proves that the receiver has all
+earlier replies, and that none of its calls is in transit. Every later reply is followed by another notice. Version 0.1.0
+answers a notice in the same way, but continues to try the member, so it can still lose a call that it sends at the
+last moment.
+
+Invariant: an application receives a call at most once, and only for its current session. Invariant: a call fails as
+"unreachable" only if no application has received it or ever will. A lost connection does not prove that, since the call
+may still arrive.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, NamedTuple, Protocol, TypeAlias
+
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    Overloaded,
+    RemoteProtocolError,
+    ServiceUnreachable,
+    UsageError,
+)
+from coordlib.machine import commands
+from coordlib.node.effects import Effects, InboundCall, Source
+from coordlib.node.network.scheduler import RECEIPT_BYTES, WorkScheduler
+from coordlib.node.network.window import Window
+from coordlib.node.timers import NEVER, Timer
+from coordlib.operations.request import QueuedCall, Request
+from coordlib.quotas import too_large
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
+
+__all__ = ["WAIT_PERCENT", "CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
+
+BUDGET_MS_MAX: Final = 3_600_000
+"""The longest time that a call waits, whatever its deadline, so that its table entry is eventually removed."""
+
+SERVING_EVERY_MS: Final = 5000
+"""The interval at which `Serving` is resent, in case a message was lost."""
+
+NOTICE_MS: Final = 2000
+"""How long a draining member waits for the answer to a stop notice. The receiver may be paused or cut off."""
+
+WINDOW_CALLS: Final = 32
+"""The maximum number of calls in flight from a client to one host of a service: two for each of the host's threads."""
+
+WINDOW_SIZE_BYTES: Final = 16 * 1024 * 1024
+"""The total size of those calls, which allows a megabyte for each thread."""
+
+WAIT_PERCENT: Final = 80
+"""The share of its timeout that a call may spend waiting for the window or a thread. The rest is reserved for running it."""
+
+_NO_SESSION: Final = 0  # the target of a stop notice
+_STALE_MAX: Final = 64
+
+
+CallHandler: TypeAlias = Callable[[InboundCall], None]
+
+
+class CallNode(Protocol):
+    """The parts of a kernel that calls and gossip depend on."""
+
+    def can_reach(self, source: Source) -> bool:
+        """Return True if `source` is connected and belongs to this cluster."""
+
+    def reachable_members(self) -> Iterable[str]:
+        """Return the names of the reachable members, in the order in which they should be tried."""
+
+
+class _Pending:
+    """An outgoing call that is waiting for its answer."""
+
+    __slots__ = ("call", "deadline_ms", "routes_tried", "via")
+
+    def __init__(self, call: Request, deadline_ms: int) -> None:
+        self.call = call
+        self.deadline_ms = deadline_ms
+        self.via: Source = ""
+        self.routes_tried: list[Source] = []
+
+
+class _Forward(NamedTuple):
+    """A call that this member has forwarded and whose answer it has yet to relay."""
+
+    asker: Source
+    asked_id: int  # the asker's id for the call
+    via: Source
+    call: RoutedCall
+    deadline_ms: int
+    routes_left: list[Source]  # to try if `via` does not deliver the call
+
+
+def check_answer(status: int, body: bytes) -> None:
+    """
+    Validate the status and size of the answer to a call.
+
+    Raises:
+        UsageError: The status is invalid or the body is too large. Nothing was sent, so the call is still waiting for
+            an answer.
+    """
+    if status not in tuple(CallStatus):
+        raise UsageError(
+            f"the status of an answer must be one of {[s.name for s in CallStatus]}; got {status}"
+        )
+    if len(body) > BODY_SIZE_BYTES_MAX:
+        raise UsageError(f"the answer has {len(body)} bytes; at most {BODY_SIZE_BYTES_MAX} can be sent")
+
+
+class _Numbered:
+    """Base class of `Calls` and `CallRouter` that assigns call ids and tracks deadlines. Not thread-safe."""
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        self._node = node
+        self._out = out
+        self._random_bytes = random_bytes
+        self._pending_max = pending_max  # for each table
+        self.timer = Timer()  # for `tick`
+        self._last_id = 0  # 0 until the first number is assigned
+        self._tables: dict[str, Collection[int]] = {}  # open calls, keyed by `_number`
+        self._deadlines: list[tuple[int, int]] = []  # a heap of (ms, number), including finished calls
+        # The highest call_id from each source. Lower ids are duplicates.
+        self._newest_from: dict[Source, int] = {}
+        self._stopping: set[Source] = set()  # the members that have sent a stop notice
+        self.counters = dict.fromkeys(("calls_overloaded", "calls_repeated", "replies_unknown"), 0)
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {name: len(table) for name, table in self._tables.items()}
+
+    def _usable_members(self) -> list[str]:
+        return [name for name in self._node.reachable_members() if name not in self._stopping]
+
+    def _is_new(self, source: Source, call_id: int) -> bool:
+        if call_id <= self._newest_from.get(source, 0):
+            self.counters["calls_repeated"] += 1
+            return False
+        self._newest_from[source] = call_id
+        return True
+
+    def _refusal(self, call_id: int, why: str) -> RoutedReply:
+        self.counters["calls_overloaded"] += 1
+        error = Overloaded(f"{why}; back off and retry")
+        return RoutedReply(call_id, CallStatus.ERROR, commands.encode_error(error))
+
+    def _number(self, deadline_ms: int) -> int:
+        """Allocate a new call id, and schedule the call to time out at `deadline_ms`."""
+        if not self._last_id:
+            # Start at a random value, so that a late answer to an earlier run of this process cannot match a call of
+            # this run.
+            self._last_id = int.from_bytes(self._random_bytes(4), "big")
+        self._last_id += 1
+        deadlines, tables = self._deadlines, self._tables.values()
+        if len(deadlines) > 2 * sum(map(len, tables)) + _STALE_MAX:
+            deadlines[:] = [entry for entry in deadlines if any(entry[1] in table for table in tables)]
+            heapq.heapify(deadlines)
+        heapq.heappush(deadlines, (deadline_ms, self._last_id))
+        self.timer.no_later_than(deadline_ms)
+        return self._last_id
+
+    def _take_overdue(self, now: int) -> list[int]:
+        deadlines, overdue = self._deadlines, []
+        while deadlines and deadlines[0][0] <= now:
+            overdue.append(heapq.heappop(deadlines)[1])
+        self.timer.set(deadlines[0][0] if deadlines else NEVER)
+        return overdue
+
+
+class CallRouter(_Numbered):
+    """Forwards calls between applications through a member, and relays their answers."""
+
+    def __init__(
+        self,
+        node: CallNode,
+        out: Effects,
+        random_bytes: Callable[[int], bytes],
+        pending_max: int,
+        scheduler: WorkScheduler,
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self._scheduler = scheduler
+        self._forwards: dict[int, _Forward] = {}
+        self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
+        self._tables["forwards"] = self._forwards
+        self._callers: dict[Source, None] = {}  # the clients that may send calls
+        self._to_notify: dict[Source, None] = {}
+        self._drain_deadline_ms: int | None = None  # set once this member is stopping
+        self._route_to: dict[int, Source] = {}  # session -> the route of its client
+        self._session_at: dict[Source, int] = {}  # the reverse
+        self.counters["calls_forwarded"] = 0
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        return {**super().sizes, "ways": len(self._route_to)}
+
+    def receive(self, source: Source, message: Serving | RoutedCall | RoutedReply, now: int) -> None:
+        """Handle a call-related message from a member or client of this cluster."""
+        if type(message) is RoutedCall:
+            self._called(source, message, now)
+        elif type(message) is RoutedReply:
+            self._replied(source, message, now)
+        else:
+            assert type(message) is Serving
+            self._learn_route(source, message.session)
+
+    def _learn_route(self, source: Source, session: int) -> None:
+        before = self._session_at.get(source, 0)
+        if before == session:
+            return
+        if before:
+            del self._route_to[before], self._session_at[source]
+        if not session:
+            return
+        other = self._route_to.get(session)
+        if other is not None:
+            # The application has a new connection. Calls sent on the old one may be lost.
+            self.link_down(other)
+            del self._session_at[other]
+        self._route_to[session] = source
+        self._session_at[source] = session
+
+    def _called(self, source: Source, call: RoutedCall, now: int) -> None:
+        if not self._is_new(source, call.call_id):
+            return
+        if call.target == _NO_SESSION:
+            if isinstance(source, str):
+                self._stopping.add(source)
+            # Bypass `_reply`, or two draining members would exchange notices endlessly.
+            self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            return
+        known = self._route_to.get(call.target)
+        routes: list[Source] = [] if known is None else [known]
+        if isinstance(source, bytes) and source != known:  # a call from a member is only forwarded to clients
+            routes += self._usable_members()
+        routes = [route for route in routes if route != source and self._node.can_reach(route)]
+        if routes and len(self._forwards) >= self._pending_max:
+            why = f"this member is already forwarding {self._pending_max} calls"
+            self._reply(source, self._refusal(call.call_id, why))
+        else:
+            self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
+
+    def _pass_on(
+        self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
+    ) -> None:
+        """
+        Forward a call on the first of `routes`, or report it as undelivered if there are none or this member is draining.
+
+        The remaining routes are tried later only if the call was definitely not delivered.
+        """
+        routes = [route for route in routes if route not in self._stopping and self._node.can_reach(route)]
+        if not routes or self._drain_deadline_ms is not None:
+            self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            return
+        via, kept, routes_left = routes[0], call, routes[1:]
+        if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
+            if not self._scheduler.admits_call(via, len(call.body)):
+                why = "the called application has yet to read earlier calls"
+                self._reply(asker, self._refusal(call.call_id, why))
+                return
+            # Do not keep large arguments while the call runs. The caller can try the other members itself.
+            kept, routes_left = call._replace(body=b""), []
+        id = self._number(deadline_ms)
+        self._forwards[id] = _Forward(asker, call.call_id, via, kept, deadline_ms, routes_left)
+        self.counters["calls_forwarded"] += 1
+        self._out.send_to(via, call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+
+    def _reply(self, asker: Source, reply: RoutedReply) -> None:
+        self._out.send_to(asker, reply)
+        self._notify_if_draining(asker)
+
+    def _replied(self, source: Source, reply: RoutedReply, now: int) -> None:
+        if self._notices.get(reply.call_id) == source:
+            del self._notices[reply.call_id]
+            return
+        forward = self._forwards.get(reply.call_id)
+        if forward is None or forward.via != source:
+            # The call has finished, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._forwards[reply.call_id]
+        if reply.status == CallStatus.UNREACHABLE:
+            self._pass_on(forward.asker, forward.call, forward.deadline_ms, forward.routes_left, now)
+        else:
+            self._reply(forward.asker, reply._replace(call_id=forward.asked_id))
+
+    def not_sent(self, source: Source, call_id: int, now: int) -> None:
+        """Treat a call as undelivered, because it was dropped before it could be sent to `source`."""
+        self._replied(source, RoutedReply(call_id, CallStatus.UNREACHABLE, b""), now)
+
+    def link_down(self, source: Source) -> None:
+        """Report an unknown outcome for each call that was forwarded to `source`, whose connection has been lost."""
+        for id in [id for id, forward in self._forwards.items() if forward.via == source]:
+            forward = self._forwards.pop(id)
+            if self._node.can_reach(forward.asker):
+                self._reply(forward.asker, RoutedReply(forward.asked_id, CallStatus.UNKNOWN, b""))
+        for id in [id for id, receiver in self._notices.items() if receiver == source]:
+            del self._notices[id]
+
+    def source_gone(self, source: Source) -> None:
+        """Discard the routes and calls of a peer that has disconnected permanently or has restarted."""
+        self.link_down(source)
+        self._learn_route(source, 0)
+        self._newest_from.pop(source, None)
+        self._callers.pop(source, None)
+        self._stopping.discard(source)
+        for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
+            del self._forwards[id]
+
+    def tick(self, now: int) -> None:
+        for id in self._take_overdue(now):
+            self._forwards.pop(id, None)  # the asker has the same deadline
+            self._notices.pop(id, None)
+        if self._drain_deadline_ms is not None:
+            self._drain(self._drain_deadline_ms, now)
+
+    # -- draining ------------------------------------------------------------------------------------------
+
+    def add_caller(self, route: bytes) -> None:
+        """Record that the client at `route` may send calls, so that it is notified before this member stops."""
+        if route not in self._callers:
+            self._callers[route] = None
+            self._notify_if_draining(route)
+
+    def begin_drain(self, now: int, deadline_ms: int) -> None:
+        """Stop forwarding new calls, and wait until `deadline_ms` at the latest for those that are in progress."""
+        self._drain_deadline_ms = deadline_ms
+        self._tables["notices"] = self._notices
+        if self._route_to or self.counters["calls_forwarded"]:  # otherwise there are no services to call
+            self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
+        self._drain(deadline_ms, now)
+
+    @property
+    def is_draining(self) -> bool:
+        """True if this member is stopping, but would lose a call or its answer if it stopped now."""
+        return self._drain_deadline_ms is not None and bool(
+            self._forwards or self._to_notify or self._notices
+        )
+
+    def _notify_if_draining(self, source: Source) -> None:
+        if self._drain_deadline_ms is not None:
+            self._to_notify[source] = None
+            self.timer.no_later_than(0)
+
+    def _drain(self, deadline_ms: int, now: int) -> None:
+        """Send the stop notices that are due, or give up on the remaining calls if the deadline has passed."""
+        receivers, self._to_notify = self._to_notify, {}
+        if now < deadline_ms:
+            self.timer.no_later_than(deadline_ms)
+            for receiver in filter(self._node.can_reach, receivers):
+                id = self._number(now + NOTICE_MS)
+                self._notices[id] = receiver
+                self._out.send_to(receiver, RoutedCall(id, _NO_SESSION, 0, NOTICE_MS, b""))
+            return
+        if self._forwards:
+            text = (
+                f"this member is stopping although {len(self._forwards)} calls to services that it relays are still "
+                "running. Those that are not part of a transaction will raise CallLost"
+            )
+            self._out.log(logging.WARNING, "calls.not-drained", text)
+        self._forwards.clear()
+        self._notices.clear()
+
+
+class Calls(_Numbered):
+    """The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones."""
+
+    def __init__(
+        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
+    ) -> None:
+        super().__init__(node, out, random_bytes, pending_max)
+        self.session = 0  # this application's session, or 0
+        self.is_serving = False
+        self._next_serving = NEVER
+        self._pending: dict[int, _Pending] = {}
+        self._inbound: dict[int, InboundCall] = {}
+        self._waiting: dict[int, _Pending] = {}  # for room in their window
+        self._windows: dict[tuple[int, str], Window] = {}  # by host and service
+        self._tables.update(pending=self._pending, inbound=self._inbound, waiting=self._waiting)
+        outcomes = ("calls_delivered", "calls_unreachable", "calls_lost", "calls_timed_out")
+        self.counters.update(dict.fromkeys(("calls", *outcomes, "answers_late"), 0))
+
+    # -- for this process's application --------------------------------------------------------------------
+
+    def submit(self, call: Request, now: int) -> None:
+        """Send a call to its target session. The call appears in `Effects.completed` no later than its deadline."""
+        self.counters["calls"] += 1
+        if len(call.body) > BODY_SIZE_BYTES_MAX:
+            error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
+            self._end(call, None, error)
+        elif len(self._pending) >= self._pending_max or self._is_queue_full(call):
+            message = (
+                f"{self._pending_max} calls from this process are already waiting for answers; back off "
+                "and retry"
+            )
+            self._end(call, None, Overloaded(message))
+        elif now >= call.deadline_ms:
+            self._unreachable(call, "its deadline passed before it could be sent")
+        else:
+            pending = _Pending(call, min(call.deadline_ms, now + BUDGET_MS_MAX))
+            if isinstance(call, QueuedCall) and not self._window_of(call).enter(call):
+                call.request_id = self._number(now + (pending.deadline_ms - now) * WAIT_PERCENT // 100)
+                self._waiting[call.request_id] = pending
+            else:
+                self._try_routes(pending, now)
+
+    def _is_queue_full(self, call: Request) -> bool:
+        return isinstance(call, QueuedCall) and len(self._waiting) >= self._pending_max
+
+    def _window_of(self, call: QueuedCall) -> Window:
+        return self._windows.setdefault((call.target, call.service), Window(WINDOW_CALLS, WINDOW_SIZE_BYTES))
+
+    def _try_routes(self, pending: _Pending, now: int) -> None:
+        """Send the call on the first untried route, or fail it as unreachable if no route is left."""
+        call = pending.call
+        target = call.target
+        tried = pending.routes_tried
+        if target and target == self.session and self.is_serving and not tried:
+            id = self._begin(pending, "")
+            self._deliver("", id, self.session, pending.deadline_ms - now, call.body, now)
+            return
+        for route in self._usable_members():
+            if route not in tried:
+                id = self._begin(pending, route)
+                budget_ms = max(1, pending.deadline_ms - now)
+                self._out.send(route, RoutedCall(id, target, self.session, budget_ms, call.body))
+                return
+        self._unreachable(
+            call,
+            "no member knows a route to it. Its process has ended, or has a new session"
+            if tried
+            else "this node knows no route to it, and is connected to no member that relays calls",
+        )
+
+    def _begin(self, pending: _Pending, route: Source) -> int:
+        # Use a new number for each route, because a receiver drops numbers below the highest that it has seen.
+        id = self._number(pending.deadline_ms)
+        pending.via = route
+        pending.routes_tried.append(route)
+        pending.call.attempts += 1
+        if pending.call.request_id == 0:
+            pending.call.request_id = id
+        self._pending[id] = pending
+        return id
+
+    def serve(self, is_serving: bool, now: int) -> None:
+        """Start or stop accepting calls. Calls that have already been delivered still need to be answered."""
+        if is_serving != self.is_serving:
+            self.is_serving = is_serving
+            self._send_serving(self.session if is_serving else 0)
+            self._plan_serving(now)
+
+    def session_changed(self, session: int, now: int) -> None:
+        """
+        Record the application's new session id, which is 0 if it has no session.
+
+        If the application accepts calls, the id is sent to the members so that they can route calls to it.
+        """
+        if session != self.session:
+            self.session = session
+            if self.is_serving:
+                self._send_serving(session)
+                self._plan_serving(now)
+
+    def answer(self, number: int, status: int, body: bytes, now: int) -> None:
+        """Answer an inbound call. The answer is dropped if the call has expired or its connection was lost."""
+        inbound = self._inbound.pop(number, None)
+        if inbound is None:
+            self.counters["answers_late"] += 1
+            return
+        self._reply(inbound.source, RoutedReply(inbound.call_id, status, body), now)
+
+    def _reply(self, source: Source, reply: RoutedReply, now: int) -> None:
+        if source:
+            self._out.send_to(source, reply)
+        else:
+            self._replied("", reply, now)
+
+    # -- from members --------------------------------------------------------------------------------------
+
+    def receive(self, member: str, message: RoutedCall | RoutedReply, now: int) -> None:
+        if isinstance(message, RoutedReply):
+            self._replied(member, message, now)
+            return
+        call_id, target, caller, budget_ms, body = message
+        if not self._is_new(member, call_id):
+            return
+        if target == _NO_SESSION:
+            self._stopping.add(member)
+        if target and target == self.session and self.is_serving:
+            self._deliver(member, call_id, caller, min(budget_ms, BUDGET_MS_MAX), body, now)
+        else:
+            self._out.send(member, RoutedReply(call_id, CallStatus.UNREACHABLE, b""))
+
+    def _deliver(
+        self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int
+    ) -> None:
+        if len(self._inbound) >= self._pending_max:
+            why = f"{self._pending_max} calls are already waiting for the called application"
+            self._reply(source, self._refusal(call_id, why), now)
+            return
+        deadline_ms = now + budget_ms
+        number = self._number(deadline_ms)
+        inbound = InboundCall(number, source, call_id, caller, budget_ms, deadline_ms, body)
+        self._inbound[number] = inbound
+        self.counters["calls_delivered"] += 1
+        self._out.calls.append(inbound)
+
+    def _replied(self, source: Source, message: RoutedReply, now: int) -> None:
+        id, status, body = message
+        pending = self._pending.get(id)
+        if pending is None or pending.via != source:
+            # The call has finished, or belongs to an earlier run of this process.
+            self.counters["replies_unknown"] += 1
+            return
+        del self._pending[id]
+        call = pending.call
+        if status == CallStatus.OK:
+            self._end(call, body, None)
+        elif status == CallStatus.ERROR:
+            error = commands.error_reply(body)
+            self._end(
+                call, None, error or RemoteProtocolError("received an error reply that contains no error")
+            )
+        elif status == CallStatus.UNREACHABLE:
+            self._try_routes(pending, now)
+        else:
+            self._lost(call)
+
+    # -- connections ---------------------------------------------------------------------------------------
+
+    def link_up(self, name: str) -> None:
+        """Notify a newly connected member if this client's application accepts calls."""
+        # The member may have restarted. `source_gone` is not enough, because queued messages can arrive after it.
+        self._stopping.discard(name)
+        self._newest_from.pop(name, None)
+        if self.is_serving and self.session:
+            self._out.send(name, Serving(self.session))
+
+    def source_gone(self, member: str) -> None:
+        """Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection has been lost."""
+        for id in [id for id, pending in self._pending.items() if pending.via == member]:
+            self._lost(self._pending.pop(id).call)
+        self._newest_from.pop(member, None)
+        self._stopping.discard(member)
+        for number in [number for number, inbound in self._inbound.items() if inbound.source == member]:
+            del self._inbound[number]
+
+    # -- time ----------------------------------------------------------------------------------------------
+
+    def tick(self, now: int) -> None:
+        for id in self._take_overdue(now):
+            self._inbound.pop(id, None)
+            if id in self._pending:
+                self._timed_out(self._pending.pop(id).call)
+            elif id in self._waiting:
+                text = "earlier calls to this service have not finished, so this one was not sent; back off and retry"
+                self._end(self._waiting.pop(id).call, None, Overloaded(text))
+        for window in list(self._windows.values()):
+            while (call := window.admit_next()) is not None:
+                self._try_routes(self._waiting.pop(call.request_id), now)
+        if now >= self._next_serving:
+            self._send_serving(self.session)
+            self._plan_serving(now)
+        self.timer.no_later_than(self._next_serving)
+
+    def _plan_serving(self, now: int) -> None:
+        self._next_serving = now + SERVING_EVERY_MS if self.is_serving and self.session else NEVER
+        self.timer.no_later_than(self._next_serving)
+
+    def _send_serving(self, session: int) -> None:
+        for name in self._node.reachable_members():
+            self._out.send(name, Serving(session))
+
+    # -- outcomes ------------------------------------------------------------------------------------------
+
+    def fail_all(self, error: CoordError) -> None:
+        """Fail all calls when the node stops: with `CallLost` if they have been sent, and otherwise with `error`."""
+        for one in self._waiting.values():
+            self._end(one.call, None, error)
+        self._waiting.clear()
+        pending = list(self._pending.values())
+        self._pending.clear()
+        self._inbound.clear()
+        for one in pending:
+            self._lost(one.call, f"the node stopped before the answer came ({error})")
+        self._deadlines.clear()
+        self.is_serving = False
+        self._next_serving = NEVER
+        self.timer.set(NEVER)
+
+    def _unreachable(self, call: Request, why: str) -> None:
+        self.counters["calls_unreachable"] += 1
+        message = (
+            f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
+        )
+        self._end(call, None, ServiceUnreachable(message, target=call.target))
+
+    def _lost(
+        self,
+        call: Request,
+        why: str = "the connection to the called application broke before its answer came",
+    ) -> None:
+        self.counters["calls_lost"] += 1
+        message = f"{why}. It may have acted on the call"
+        self._end(call, None, CallLost(message, request_id=call.request_id, target=call.target))
+
+    def _timed_out(self, call: Request) -> None:
+        self.counters["calls_timed_out"] += 1
+        message = "the called application did not answer in time. It may have acted on the call, or still may"
+        self._end(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
+
+    def _end(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
+        call.reply, call.error = reply, error
+        self._out.completed.append(call)
+        if isinstance(call, QueuedCall):
+            window = self._window_of(call)
+            window.leave(call)
+            if window.is_empty:
+                del self._windows[call.target, call.service]
+            elif window.waiting:
+                self.timer.no_later_than(0)

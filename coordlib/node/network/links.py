@@ -1,0 +1,458 @@
+"""
+The connections between this node and its peers. This module performs no I/O.
+
+The transport below moves frames, and the kernel above handles messages. `Links.receive` and `Links.send` are the whole
+path between them: they find the `PeerConnection`, decrypt or encrypt, and decode or encode. The rest of this module
+opens connections and keeps them alive, while `acceptor` handles the connections that other nodes open.
+
+A member keeps two connections to every other member, one for control and one for bulk data (snapshots). A client keeps
+one connection to every known member. Malformed input cannot stop the node; it is dropped, counted, and logged once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, cast
+
+from coordlib.errors import LocalProtocolError, ProtocolError
+from coordlib.node.effects import Redirect
+from coordlib.node.network.acceptor import Acceptor
+from coordlib.node.network.connection import Batch, FaultLog, MemberListener, PeerConnection, PeerListener
+from coordlib.node.timers import Timer
+from coordlib.wire.channel import Channel, ChannelIdentity, Initiator, Opened, Rejected, Responder
+from coordlib.wire.keys import ClusterKeys
+from coordlib.wire.schema import decode_messages, encode_messages
+from coordlib.wire.transport import (
+    ConnectionUp,
+    FrameReceived,
+    FrameTransport,
+    HandshakeFailed,
+    Lane,
+    RouteEnded,
+    TransportEvent,
+)
+
+__all__ = ["Links"]
+
+HELLO_AGAIN_MS: Final = 1000
+"""The interval after which an unanswered handshake is repeated."""
+
+HELLO_AGAIN_MS_MAX: Final = 8000
+"""
+The limit up to which a client doubles its interval between handshakes.
+
+Each HELLO invalidates the previous one, so with a fixed interval a busy member might never catch up.
+"""
+
+CLIENTS_NAMED_MAX: Final = 20
+
+_HANDSHAKE_TEXTS: Final = {
+    "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster differs, "
+    "a change of secret has revoked our client key, or a proxy answers for a member that is down",
+    "refused-key": "it refuses our key: COORDLIB_SECRET differs, or the old one was retired too early",
+    "no-handshake": "a process listens there, but does not finish the handshake: is it a member of this cluster, "
+    "with the same secret?",
+    "protocol": "the process there speaks another protocol: check the address",
+    "no-address": "its host name has no address: is it spelled correctly, and does the name server answer?",
+}
+
+
+class _Dialer:
+    """The state of an outgoing connection to one endpoint, which persists across reconnects and handshakes."""
+
+    def __init__(self, id: int, endpoint: str, lane: str, name: str, initiator: Initiator) -> None:
+        self.id = id
+        self.endpoint = endpoint
+        self.lane = lane
+        self.name = name  # the peer's name; a client may only learn it from the handshake
+        self.is_named = bool(name)  # only this member may answer
+        self.initiator = initiator
+        self.is_up = False  # the transport is connected
+        self.is_established = False  # the handshake is done
+        self.hello_ms = 0
+        self.hello_wait_ms = HELLO_AGAIN_MS
+        self.established_ms = 0
+
+    @property
+    def label(self) -> str:
+        return self.name or self.endpoint
+
+
+class Links:
+    """
+    Maintains a node's authenticated connections, and passes messages between the transport and the kernel.
+
+    Args:
+        kernel: Receives all messages. It must be a `MemberListener` if this node is a member.
+        wall_clock: Returns the current time in milliseconds since 1970, which determines when client keys expire.
+
+    Attributes:
+        names: For each endpoint, the name of the peer that last answered there.
+        problems: For each peer or endpoint without a connection, an explanation.
+        on_send: A hook that lets the simulator observe the messages sent to each peer.
+    """
+
+    # Simulations replace these.
+    initiator_type = Initiator
+    responder_type = Responder
+
+    def __init__(
+        self,
+        transport: FrameTransport,
+        keys: ClusterKeys,
+        identity: ChannelIdentity,
+        kernel: PeerListener,
+        *,
+        random_bytes: Callable[[int], bytes],
+        wall_clock: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self.faults = FaultLog()
+        self.names: dict[str, str] = {}
+        self.problems: dict[str, str] = {}
+        self.on_send: Callable[[str, Batch], None] | None = None
+        self._transport = transport
+        self._keys = keys
+        self._identity = identity
+        self._kernel = kernel
+        self._random_bytes = random_bytes
+        self._frames_received = self._frames_sent = 0
+        self._dialers: dict[int, _Dialer] = {}
+        self._dialed: dict[int, PeerConnection[int]] = {}  # by the id of their dialer
+        # The connection on which messages are sent to each peer.
+        self._control: dict[str, PeerConnection[int]] = {}
+        self._bulk: dict[str, PeerConnection[int]] = {}
+        self._timer = Timer(0)
+        kernel.timers.add({self._timer: self.tick})
+        member = cast(MemberListener, kernel)  # a client does not listen, so its acceptor never gets a frame
+        responder = self.responder_type(keys, identity, random_bytes=random_bytes, wall_clock=wall_clock)
+        self._acceptor = Acceptor(
+            identity.node, transport, responder, member, self.faults, self._reconnect_now, wall_clock
+        )
+        self._accepted = self._acceptor.connections
+        if identity.is_member:
+            member.watch_membership(self._acceptor.recheck_members)
+
+    # -- the path of a message -----------------------------------------------------------------------------
+
+    def receive(self, events: Sequence[TransportEvent], now: int) -> None:
+        """
+        Handle the events of one poll, and pass their messages to the kernel.
+
+        Raises:
+            FatalError, StartError: The kernel has found that this node must stop.
+        """
+        ended_routes = []
+        for event in events:
+            if type(event) is FrameReceived:
+                self._receive_frame(event.connection, event.route, event.frame, now)
+            elif type(event) is RouteEnded:
+                ended_routes.append(event.route)
+            elif type(event) is HandshakeFailed:
+                self._handshake_failed(event, now)
+            elif event.connection in self._dialers:
+                self._transport_changed(self._dialers[event.connection], type(event) is ConnectionUp, now)
+        for route in ended_routes:  # last, because frames of a route may follow the report of its end
+            self._acceptor.route_ended(route)
+
+    def _receive_frame(self, id: int, route: bytes, frame: bytes, now: int) -> None:
+        self._frames_received += 1
+        connection = self._dialed.get(id) if id else self._accepted.get(route)
+        if connection is not None and frame.startswith(connection.channel.prefix):
+            try:
+                plaintext = connection.channel.open(frame)
+                if not (id or connection.channel.peer.is_member) and self._acceptor.defers(route, plaintext):
+                    return
+                messages = decode_messages(plaintext)
+            except ProtocolError as error:
+                if id:
+                    self._report_bad_frame(self._dialers[id], error, now)
+                else:
+                    self._acceptor.report_bad_frame(route, error, now)
+                return
+            connection.was_used = True
+            connection.handler(connection.source, messages, now)
+        elif not id:
+            self._acceptor.handshake(route, frame, now)
+        elif id in self._dialers:
+            self._handshake(self._dialers[id], frame, now)
+
+    def send(self, name: str, messages: Batch, *, is_bulk: bool = False) -> bool:
+        """
+        Send a batch of messages to the member `name`.
+
+        Return False if there is no connection or its queue is full. Callers are responsible for resending important
+        messages.
+        """
+        if self.on_send is not None:
+            self.on_send(name, messages)
+        connection = (self._bulk if is_bulk else self._control).get(name)
+        if connection is not None:
+            try:
+                plaintext = encode_messages(messages)
+            except LocalProtocolError:
+                return self._send_in_halves(partial(self.send, name, is_bulk=is_bulk), messages)
+            if self._transport.send(connection.address, connection.channel.seal(plaintext)):
+                self._frames_sent += 1
+                return True
+        self.faults.counters["sends_dropped"] += 1
+        return False
+
+    def reply(self, route: bytes, messages: Batch) -> bool:
+        """
+        Send a batch of messages to the client at `route`.
+
+        If the client has disconnected or is not reading, drop its connection state and return False. The client then
+        has to repeat the handshake.
+        """
+        connection = self._accepted.get(route)
+        if connection is not None:
+            try:
+                plaintext = encode_messages(messages)
+            except LocalProtocolError:
+                return self._send_in_halves(partial(self.reply, route), messages)
+            try:
+                if self._transport.reply(route, connection.channel.seal(plaintext)):
+                    self._frames_sent += 1
+                    return True
+            except LocalProtocolError:
+                pass  # the keys are used up, because the client has not renewed them
+        self.faults.counters["clients_dropped"] += 1
+        self._acceptor.drop(route, messages)
+        return False
+
+    def _send_in_halves(self, send: Callable[[Batch], bool], messages: Batch) -> bool:
+        """Split a batch that is too large for a frame and send both halves. A single oversized message is dropped."""
+        if len(messages) <= 1:
+            self.faults.counters["unsendable"] += 1
+            return False
+        middle = len(messages) // 2
+        return all([send(messages[:middle]), send(messages[middle:])])
+
+    # -- opening and closing connections -------------------------------------------------------------------
+
+    def connect(self, endpoint: str, name: str = "", lanes: Sequence[str] = (Lane.CONTROL,)) -> None:
+        """Open a connection to `endpoint` and keep it open. If `name` is empty, any member may answer there."""
+        for lane in lanes:
+            initiator = self.initiator_type(
+                self._keys, self._identity, expected_peer=name or None, random_bytes=self._random_bytes
+            )
+            id = self._transport.connect(endpoint, lane)
+            self._dialers[id] = _Dialer(id, endpoint, lane, name, initiator)
+
+    def redirect(self, name: str, redirect: Redirect) -> None:
+        """Close this member's connections to the member `name`, and open new ones if `redirect` has an endpoint."""
+        for dialer in [dialer for dialer in self._dialers.values() if dialer.name == name]:
+            self._disconnect(dialer)
+        if redirect.is_new_member:
+            self._acceptor.forget_member(name)
+        if redirect.endpoint:
+            self.connect(redirect.endpoint, name, (Lane.CONTROL, Lane.BULK))
+
+    def _reconnect_now(self, name: str) -> None:
+        """Reconnect immediately to a member that has restarted, instead of waiting for the transport's next retry."""
+        for dialer in [
+            dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_up
+        ]:
+            self._disconnect(dialer)
+            self.connect(dialer.endpoint, name, (dialer.lane,))
+
+    def connect_now(self, endpoint: str) -> None:
+        """Connect this client to a member that has just started listening, without waiting for the transport's next retry."""
+        dialers = [dialer for dialer in self._dialers.values() if dialer.endpoint == endpoint]
+        if not any(dialer.is_up for dialer in dialers):
+            for dialer in dialers:
+                self._disconnect(dialer)
+            self.connect(endpoint)
+
+    def connect_missing(self, endpoints: dict[str, str]) -> None:
+        """Connect this client to each member in `endpoints` to which it has no connection yet."""
+        covered = {dialer.endpoint for dialer in self._dialers.values()} | set(self._control)
+        for name, endpoint in endpoints.items():
+            if endpoint and name not in covered and endpoint not in covered:
+                self.connect(endpoint, name)
+
+    def disconnect_former(self, endpoints: dict[str, str]) -> None:
+        """Disconnect this client from members that are not in `endpoints` or have moved. Configured endpoints are kept."""
+        for dialer in list(self._dialers.values()):
+            has_moved = not dialer.is_established and endpoints.get(dialer.name) != dialer.endpoint
+            if dialer.is_named and (dialer.name not in endpoints or has_moved):
+                self._disconnect(dialer)
+
+    def _disconnect(self, dialer: _Dialer) -> None:
+        del self._dialers[dialer.id]
+        self._dialed.pop(dialer.id, None)
+        self._transport.disconnect(dialer.id)
+        self.names.pop(dialer.endpoint, None)
+        self.problems.pop(dialer.name, None)
+        self._lost(dialer)
+
+    def _transport_changed(self, dialer: _Dialer, is_up: bool, now: int) -> None:
+        dialer.is_up = is_up
+        if is_up:
+            dialer.initiator.use_epoch(0)  # the peer may have restarted with our newest secret
+            self._start_over(dialer, now)
+            return
+        if (
+            dialer.is_established
+            and not self._identity.is_member
+            and now - dialer.established_ms < HELLO_AGAIN_MS
+        ):
+            self.problems[dialer.label] = (
+                f"member {dialer.name!r} closed the connection right after the handshake. It may have stopped, or have "
+                "too many clients for its limit of open files (ulimit -Hn): see its log"
+            )
+        self._lost(dialer)
+
+    def _lost(self, dialer: _Dialer) -> None:
+        """Stop sending on a lost connection. Frames that are already queued in the transport can still be received."""
+        dialer.is_established = False
+        table = self._bulk if dialer.lane == Lane.BULK else self._control
+        if dialer.name not in table or table[dialer.name].address != dialer.id:
+            return
+        del table[dialer.name]
+        if dialer.lane == Lane.CONTROL:
+            self._kernel.peer_down(dialer.name)
+            # A client may have a second connection to the member. After a new handshake by `tick`, that one takes over.
+            for other in self._dialers.values():
+                if other.name == dialer.name and other.lane == Lane.CONTROL:
+                    other.is_established = False
+
+    def wipe(self) -> None:
+        """Erase the keys of all connections. This is called in a forked child."""
+        for dialer in self._dialers.values():
+            dialer.initiator.wipe()
+        for table in (self._dialed, self._control, self._bulk):
+            table.clear()
+        self._acceptor.wipe()
+
+    # -- handshakes of the connections that this node opens ------------------------------------------------
+
+    def tick(self, now: int) -> None:
+        """Repeat unanswered handshakes, renew old keys, and disconnect clients whose keys have expired."""
+        self._timer.set(now + HELLO_AGAIN_MS)
+        self._acceptor.drop_expired(now)
+        for dialer in self._dialers.values():
+            if not dialer.is_up:
+                continue
+            if dialer.is_established:
+                dialer.initiator.forget_previous_keys()
+                is_old = dialer.initiator.needs_rekey((now - dialer.established_ms) / 1000)
+                if is_old and now - dialer.hello_ms >= HELLO_AGAIN_MS:
+                    self._hello(dialer, now, is_rekey=True)
+            elif now - dialer.hello_ms >= dialer.hello_wait_ms:
+                if not self._identity.is_member:
+                    dialer.hello_wait_ms = min(2 * dialer.hello_wait_ms, HELLO_AGAIN_MS_MAX)
+                self._hello(dialer, now)
+
+    def _start_over(self, dialer: _Dialer, now: int) -> None:
+        """Start a new handshake. Because this discards the old keys, the peer is first reported to the kernel as down."""
+        self._lost(dialer)
+        dialer.hello_wait_ms = HELLO_AGAIN_MS
+        self._hello(dialer, now)
+
+    def _hello(self, dialer: _Dialer, now: int, *, is_rekey: bool = False) -> None:
+        dialer.hello_ms = now
+        if not is_rekey:
+            self._dialed.pop(dialer.id, None)
+        self._transport.send(dialer.id, dialer.initiator.hello(is_rekey=is_rekey))
+
+    def _handshake(self, dialer: _Dialer, frame: bytes, now: int) -> None:
+        """Process a frame that the outgoing connection's current keys do not cover, which is usually a handshake reply."""
+        try:
+            result = dialer.initiator.receive(frame)
+            messages = decode_messages(result.plaintext) if isinstance(result, Opened) else ()
+        except ProtocolError as error:
+            self._report_bad_frame(dialer, error, now)
+            return
+        if isinstance(result, Opened):
+            self._kernel.peer_messages(dialer.name, messages, now)
+        elif isinstance(result, Channel):
+            self._established(dialer, result, now)
+        elif not isinstance(result, Rejected):
+            self._start_over(dialer, now)
+        elif result.retry_epoch_index is not None:
+            dialer.initiator.use_epoch(result.retry_epoch_index)
+            self._start_over(dialer, now)
+        else:
+            self.problems[dialer.label] = result.message
+            self.faults.report(dialer.label, result.code, result.message, now)
+
+    def _established(self, dialer: _Dialer, channel: Channel, now: int) -> None:
+        if not dialer.is_up:
+            self.faults.counters["late-welcome"] += 1  # its connection has been lost since
+            return
+        name = dialer.name = self.names[dialer.endpoint] = channel.peer.node
+        was_established, dialer.is_established, dialer.established_ms = dialer.is_established, True, now
+        self.problems.pop(name, None)
+        self.problems.pop(dialer.endpoint, None)
+        connection = self._dialed[dialer.id] = PeerConnection(
+            dialer.id, channel, self._kernel.peer_messages, name
+        )
+        if dialer.lane == Lane.BULK:
+            self._bulk[name] = connection
+        # A client may reach one member at two addresses. Then it keeps using the first connection.
+        elif self._control.get(name, connection).address == dialer.id:
+            self._control[name] = connection
+            if not was_established:
+                self._kernel.peer_up(name, channel.peer.incarnation, now)
+                if not self._identity.is_member:
+                    self._greet(connection)
+
+    def _greet(self, connection: PeerConnection[int]) -> None:
+        """Send an empty batch, which makes the member register this client and reply with the leader's name."""
+        self._transport.send(connection.address, connection.channel.seal(encode_messages([])))
+
+    def _report_bad_frame(self, dialer: _Dialer, error: ProtocolError, now: int) -> None:
+        if error.code == "wrong-peer":
+            self.problems[dialer.label] = str(error)
+        self.faults.report(
+            dialer.label, error.code, f"dropped a bad message from {dialer.label}: {error}", now
+        )
+
+    def _handshake_failed(self, event: HandshakeFailed, now: int) -> None:
+        """Record and log an explanation for a failed transport-level handshake."""
+        if not event.connection:
+            is_about_keys = event.reason in ("wrong-key", "refused-key")
+            why = (
+                "a wrong secret, or another cluster"
+                if is_about_keys
+                else "not a member or client, perhaps a port probe"
+            )
+            text = (
+                f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"
+            )
+            self.faults.report("", f"refused-{event.reason}", text, now)
+        elif (dialer := self._dialers.get(event.connection)) is not None:
+            member = f"member {dialer.name!r}" if dialer.name else "the member"
+            reason = _HANDSHAKE_TEXTS.get(event.reason, event.reason)
+            is_first = dialer.label not in self.problems
+            text = self.problems[dialer.label] = f"cannot talk to {member} at {dialer.endpoint}: {reason}"
+            # A member that exits during the handshake looks like one with another secret, but only once.
+            if event.reason != "wrong-key" or not is_first:
+                self.faults.report(dialer.label, f"handshake-{event.reason}", text, now)
+
+    # -- status --------------------------------------------------------------------------------------------
+
+    def is_connected(self, name: str) -> bool:
+        return name in self._control
+
+    @property
+    def counters(self) -> Counter[str]:
+        frames = {"frames_received": self._frames_received, "frames_sent": self._frames_sent}
+        return Counter({**self.faults.counters, **frames})
+
+    def keys_status(self) -> dict[str, list[str]]:
+        """Return the progress of a secret rotation: this node's secret ids, and some clients that use an older secret."""
+        ids = self._keys.epoch_ids
+        older_ids = ids[1:]
+        older = [each for each in self._accepted.values() if each.channel.epoch_id in older_ids]
+        # A member may only detect that a client has gone by sending something, so send an empty batch.
+        names = (
+            each.channel.peer.node
+            for each in older
+            if not each.channel.peer.is_member and self.reply(each.address, [])
+        )
+        return {"ids": [id.hex() for id in ids], "old_clients": list(islice(names, CLIENTS_NAMED_MAX))}

@@ -1,0 +1,179 @@
+"""
+The rules for what the holder of a client key may send to a member. This module performs no I/O.
+
+The tables below declare the lowest role that may send each message and each kind of request. Commands and queries
+declare their role where they are defined. Anything that has no declaration is refused.
+
+The member that receives a message from a client screens it before passing it to the kernel. A request that is forwarded
+to the leader has therefore been checked already, and the leader trusts it like everything else that comes from a
+member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from coordlib import cbor
+from coordlib.errors import PermissionDenied
+from coordlib.machine import commands
+from coordlib.machine.commands import Command, KeyRole, Query
+from coordlib.node.network.connection import Batch
+from coordlib.raft import messages as raft
+from coordlib.wire import messages as wire
+from coordlib.wire.keys import Claims
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["MESSAGE_ROLES", "REQUEST_ROLES", "Denial", "screen"]
+
+MESSAGE_ROLES: Final[dict[type, KeyRole]] = {
+    # `_needed_by_message` and `_needed_by_request` also inspect the content of these messages.
+    **dict.fromkeys((wire.Requests, wire.LocalQuery, wire.ClientInfo, wire.GossipReply), KeyRole.READ_ONLY),
+    **dict.fromkeys((wire.StatusQuery, wire.GossipQuery), KeyRole.READ_ONLY),
+    **dict.fromkeys((wire.Serving, wire.RoutedCall, wire.RoutedReply), KeyRole.CLIENT),
+    **dict.fromkeys(
+        (
+            *(raft.RequestVote, raft.VoteReply, raft.AppendEntries, raft.AppendReply),
+            *(raft.Heartbeat, raft.HeartbeatReply, raft.InstallSnapshot, raft.TimeoutNow),
+            *(wire.Announce, wire.Profile, wire.Form, wire.MemberList, wire.MemberStatus, wire.Refusal),
+            *(wire.SnapshotChunk, wire.SnapshotAck, wire.EventsChunk, wire.EventsQuery, wire.EventsReply),
+            *(wire.Replies, wire.LocalReply, wire.StatusReply, wire.LeaderInfo, wire.LogLine),
+            wire.SessionsEnded,
+        ),
+        KeyRole.MEMBER,
+    ),
+}
+
+REQUEST_ROLES: Final[dict[int, KeyRole]] = {
+    RequestKind.COMMAND: KeyRole.CLIENT,
+    RequestKind.QUERY: KeyRole.READ_ONLY,
+    RequestKind.KEEP_ALIVE: KeyRole.READ_ONLY,
+    RequestKind.RECEIPT: KeyRole.READ_ONLY,
+    RequestKind.WAIT: KeyRole.CLIENT,
+    RequestKind.TRANSFER: KeyRole.MEMBER,
+    RequestKind.BACKUP: KeyRole.MEMBER,
+    # No correct client sends these as requests.
+    **dict.fromkeys(
+        (RequestKind.COPY_QUERY, RequestKind.CALL, RequestKind.LOCAL_QUERY, RequestKind.FLUSH), KeyRole.MEMBER
+    ),
+}
+
+
+class Denial(NamedTuple):
+    """The refusal of a message or request: the error, and the reply to send back."""
+
+    error: PermissionDenied
+    answer: wire.NodeMessage
+
+
+class _Need(NamedTuple):
+    """The role that an operation requires, and the operation's name for use in error messages."""
+
+    role: KeyRole
+    operation: str
+
+
+class _Declarations:
+    """A lookup table that finds the role required by an encoded command or query, usually without decoding it."""
+
+    def __init__(self, kind: RequestKind, declarations: Mapping[int, Command[...] | Query[...]]) -> None:
+        noun = "command" if kind is RequestKind.COMMAND else "query"
+        self._unknown = _Need(KeyRole.MEMBER, f"a {noun} that this member does not know")
+        self._by_number: dict[int, _Need] = {}
+        # The key is the head of the CBOR array and the number: two or three bytes.
+        self._by_head: dict[bytes, _Need] = {}
+        for number, declared in declarations.items():
+            need = _Need(max(declared.role, REQUEST_ROLES[kind]), f"the {noun} {declared.name}")
+            head = bytes((0x81 + len(declared.checks),)) + cbor.encode(number)
+            self._by_number[number] = self._by_head[head] = need
+
+    def needed_by(self, body: bytes) -> _Need:
+        return self._by_head.get(body[:3]) or self._by_head.get(body[:2]) or self._decode(body)
+
+    def _decode(self, body: bytes) -> _Need:
+        """
+        Decode `body` and return the role that its command or query requires.
+
+        This is the slow path, which is used when the command number cannot be recognised from the first few bytes. It
+        finds the number in the same way as the state machine.
+        """
+        try:
+            items = cbor.decode_untrusted(body)
+        except cbor.CBORError:
+            return self._unknown
+        if type(items) is list and items and type(items[0]) is list:
+            del items[0]
+        if type(items) is not list or not items or type(items[0]) is not int:
+            return self._unknown
+        return self._by_number.get(items[0], self._unknown)
+
+
+_BODIES: Final[dict[int, _Declarations]] = {
+    RequestKind.COMMAND: _Declarations(RequestKind.COMMAND, commands.COMMANDS),
+    RequestKind.QUERY: _Declarations(RequestKind.QUERY, commands.QUERIES),
+    RequestKind.WAIT: _Declarations(RequestKind.WAIT, commands.QUERIES),
+}
+_REQUESTS: Final = {
+    kind: _Need(role, f"the request {RequestKind(kind).name}") for kind, role in REQUEST_ROLES.items()
+}
+_MESSAGES: Final = {kind: _Need(role, f"the message {kind.__name__}") for kind, role in MESSAGE_ROLES.items()}
+_UNDECLARED: Final = _Need(KeyRole.MEMBER, "a message or request that this member does not know")
+_SESSION: Final = _Need(KeyRole.CLIENT, "acting for a session")
+
+
+def screen(claims: Claims, messages: Batch) -> tuple[Batch, list[Denial]]:
+    """Split `messages` into those that the key's `claims` allow, and a list of denials for the rest."""
+    role = claims.role
+    allowed: list[tuple[int, Any]] = []
+    denials: list[Denial] = []
+    for group, message in messages:
+        if type(message) is wire.Requests:
+            requests = []
+            for request in message.requests:
+                if (need := _needed_by_request(request)).role <= role:
+                    requests.append(request)
+                else:
+                    denials.append(_deny(claims, need, request))
+            if requests:
+                allowed.append((group, wire.Requests(tuple(requests))))
+        elif (need := _needed_by_message(message)).role <= role:
+            allowed.append((group, message))
+        else:
+            denials.append(_deny(claims, need, message))
+    return allowed, denials
+
+
+def _needed_by_request(request: wire.WireRequest) -> _Need:
+    bodies = _BODIES.get(request.kind)
+    need = _REQUESTS.get(request.kind, _UNDECLARED) if bodies is None else bodies.needed_by(request.body)
+    # Any request that names a session affects it, because the leader sends the session's notices to the client that
+    # named it last.
+    return _SESSION if request.session and need.role is KeyRole.READ_ONLY else need
+
+
+def _needed_by_message(message: Any) -> _Need:
+    match message:
+        case wire.LocalQuery():
+            return _BODIES[RequestKind.QUERY].needed_by(message.body)
+        case wire.GossipReply() if message.changes:
+            return _Need(KeyRole.CLIENT, "writing to an eventual map")
+        case wire.ClientInfo() if message.wants_log:
+            return _Need(KeyRole.MEMBER, "taking over the log records of a member")
+        case wire.ClientInfo() if message.session:
+            return _SESSION
+    return _MESSAGES.get(type(message), _UNDECLARED)
+
+
+def _deny(claims: Claims, need: _Need, refused: Any) -> Denial:
+    error = claims.denial(need.operation, need.role)
+    body = commands.encode_error(error)
+    match refused:
+        case wire.WireRequest():
+            return Denial(
+                error, wire.Replies((wire.Reply(refused.request_id, wire.ReplyStatus.ERROR, body),))
+            )
+        case wire.LocalQuery():
+            return Denial(error, wire.LocalReply(refused.number, body))
+        case wire.RoutedCall():
+            return Denial(error, wire.RoutedReply(refused.call_id, wire.CallStatus.ERROR, body))
+    return Denial(error, wire.Refusal(error.code, error.message))

@@ -1,0 +1,319 @@
+"""
+How members that do not belong to a cluster yet form or join one. This module performs no I/O.
+
+A member with an empty disk contacts all configured members. If one of them belongs to a cluster, it answers with
+`Form`, and this member joins. Otherwise they form a new cluster:
+
+1. The member with the lowest name becomes the *candidate* once all members have announced that they are empty. With
+   `bootstrap=True`, any member can become a candidate once a quorum has announced this, after waiting a second for
+   others to answer.
+2. Each member *backs* one candidate, and writes the candidate's name to its disk before announcing it. A candidate
+   backs itself.
+3. A candidate that is backed by a quorum generates a cluster id, and stores it with the disk ids of all members that
+   have announced themselves. The others then join it as described above.
+
+A candidate that learns of a candidate with a lower name backs that one instead, and never becomes a candidate again.
+Its backers may then back another candidate. The candidate with the lowest name therefore always remains a candidate. It
+waits for all members, unless it or one of its backers was started with `bootstrap=True`.
+
+Invariant: at most one cluster forms, provided that the list of members stays the same and no disk is lost before all
+members belong to the cluster.
+
+Proof: two clusters would need two quorums, which share a member. That member must have backed both candidates, one
+after the other. It left the first only after the first had durably recorded that it backs another candidate, so the
+first was no longer a candidate and could not form a cluster later. (If a disk is lost, the rule that all members must
+be present and empty still gives protection. `bootstrap=True` gives that up.)
+
+A wiped directory never forms a cluster, because any member of the old cluster reports which disk belongs to its name.
+
+A node that is added later, or that replaces a lost disk, receives a `MemberList`. It joins once the leader has recorded
+its disk in that list.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NoReturn
+
+from coordlib.errors import NotLeader, StartError
+from coordlib.machine.members import REPLACED
+from coordlib.machine.snapshots import SnapshotSink
+from coordlib.node.effects import Effects
+from coordlib.node.raft_log.peers import Peers
+from coordlib.raft.messages import Entry
+from coordlib.wire.messages import Announce, Form
+
+__all__ = ["Formation"]
+
+REFUSED_REMINDERS: Final = 2
+"""
+The number of `remind` calls, one per second, for which a refused node waits for the remaining members to answer.
+
+Those members may have learnt that the node's name has been assigned to a new disk.
+"""
+
+_NEVER: Final = 1 << 62
+
+
+class Formation:
+    """
+    A placeholder `OrderedLog` that forms or joins a cluster. It has no leader and no entries.
+
+    Each decision is written to the identity file, and is announced to the other members only once it is durable.
+    """
+
+    def __init__(
+        self, peers: Peers, out: Effects, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
+    ) -> None:
+        self.has_news = self.wants_commits = False
+        self.received_ms = 0
+        self.committed: deque[Entry] = deque()
+        self.confirmed: list[tuple[object, int]] = []
+        self.failed: list[object] = []
+        self.restored: SnapshotSink | None = None
+        self._peers = peers
+        self._out = out
+        self._disk = peers.disk
+        self._random_bytes = random_bytes
+        peers.wants_bootstrap = wants_bootstrap
+        self._refusal: StartError | None = None
+        self._refused_reminders = 0
+        if self._disk.identity.backs not in peers.membership.endpoints:
+            # The candidate was backed under another member list, and can no longer form a cluster with this member.
+            self._disk.identity = self._disk.identity._replace(backs="")
+        self.try_to_form()
+
+    # -- input from members
+
+    def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        self._peers.announce(name)
+        if is_same_run:
+            self.try_to_form()  # its announcement counts again
+
+    def peer_down(self, name: str) -> None:
+        """Do nothing, because `try_to_form` only counts the members that are connected."""
+
+    def receive(self, name: str, message: Any, now: int) -> bool:
+        """Handle a formation message from the member `name`. Return False for any other kind of message."""
+        if type(message) is Announce:
+            if (
+                self._peers.record_announcement(name, message)
+                and message.cluster_uuid
+                and not self._peers.membership.version
+            ):
+                self._check_disk(message.known_disks)
+            self.try_to_form()
+        elif type(message) is Form:
+            self._join(name, message)
+        else:
+            return False
+        return True
+
+    def members_changed(self) -> None:
+        """Join the cluster if the newly received member list contains this node's disk."""
+        membership, identity = self._peers.membership, self._disk.identity
+        record = membership.records.get(identity.node_id)
+        if identity.cluster_uuid or not membership.version:
+            return
+        self._refusal = None
+        if record is not None and record.disk_id == identity.disk_id:
+            self._enter(membership.cluster_uuid, membership.founders, "joined the cluster")
+            # Record them in the same write, or this node would mistake itself for a founder.
+            self._peers.record_members()
+        elif record is not None and record.removal != REPLACED:
+            self._check_disk(membership.disks.items())
+
+    def _check_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
+        """
+        Check that `disks` does not list a different disk id for this node.
+
+        If it does, but some members have not answered yet, the error is saved for `remind` to raise later.
+
+        Raises:
+            StartError: A different disk is listed, and all members have answered.
+        """
+        try:
+            self._peers.check_own_disk(disks)
+        except StartError as refusal:
+            if all(peer.announce is not None for peer in self._peers.known.values()):
+                raise
+            self._refusal = refusal
+
+    def remind(self) -> None:
+        """Resend this node's announcement to its peers, and try again to form a cluster. Called once a second."""
+        self._refused_reminders = self._refused_reminders + 1 if self._refusal else 0
+        if self._refusal is not None and self._refused_reminders >= REFUSED_REMINDERS:
+            raise self._refusal
+        self._peers.announce_to_all()
+        self.try_to_form(has_waited=True)
+
+    # -- decisions
+
+    def try_to_form(self, *, has_waited: bool = False) -> None:
+        """
+        Take the next step towards forming a cluster, based on the announcements received from the other members.
+
+        This node may vote for another member to form the cluster, nominate itself, or form the cluster if it has enough
+        votes.
+
+        Args:
+            has_waited: True if all running members have had time to answer, so that a quorum may be sufficient.
+        """
+        peers, identity = self._peers, self._disk.identity
+        node_id = identity.node_id
+        if identity.cluster_uuid or any(peer.is_formed for peer in peers.known.values()):
+            return  # a cluster exists, and its members decide whether this node belongs to it
+        if peers.membership.cluster_uuid or self._refusal is not None:
+            return  # likewise, even if its members have restarted since they announced it
+        # A disconnected member may belong to a cluster by now, whatever it announced earlier.
+        heard = {
+            name: peer.announce
+            for name, peer in peers.known.items()
+            if peer.announce is not None and peer.is_up and not peer.problem
+        }
+        candidate = min((name for name, announce in heard.items() if announce.backs == name), default="")
+        if candidate and self._may_back(candidate):
+            self._disk.change(backs=candidate)
+            return
+        if identity.backs not in ("", node_id):
+            return
+        quorum = peers.membership.quorum
+        has_heard_all = len(heard) == len(peers.known)
+        if not identity.backs:
+            is_lowest = all(node_id < name for name, announce in heard.items() if not announce.backs)
+            can_bootstrap = peers.wants_bootstrap and has_waited and len(heard) + 1 >= quorum
+            if not (has_heard_all and is_lowest) and not can_bootstrap:
+                return
+            self._disk.change(backs=node_id)
+        backers = [announce for announce in heard.values() if announce.backs == node_id]
+        # A backer can no longer form the cluster itself, so this node honours the backer's setting.
+        wants_bootstrap = peers.wants_bootstrap or any(announce.wants_bootstrap for announce in backers)
+        if len(backers) + 1 < quorum or not (has_heard_all or wants_bootstrap):
+            return
+        disks = dict.fromkeys(peers.membership.endpoints, b"")
+        disks |= {name: peer.announce.disk_id for name, peer in peers.known.items() if peer.announce}
+        disks[node_id] = identity.disk_id
+        self._enter(self._random_bytes(16), tuple(disks.items()), "formed a new cluster")
+
+    def _may_back(self, candidate: str) -> bool:
+        """Return True if this node may vote for `candidate` to form the cluster, given any vote that it has already cast."""
+        backed = self._disk.identity.backs
+        if backed == self._disk.identity.node_id:
+            return candidate < backed  # only to a lower name, so that one candidate always remains
+        announce = self._peers.known[backed].announce if backed else None
+        return not backed or (announce is not None and announce.backs not in ("", backed))
+
+    def _join(self, name: str, form: Form) -> None:
+        """
+        Join the cluster that the peer `name` belongs to.
+
+        Raises:
+            StartError: That cluster has a different disk recorded for this node.
+        """
+        peer, membership = self._peers.known[name], self._peers.membership
+        if self._disk.identity.cluster_uuid or peer.announce is None or peer.problem or not form.cluster_uuid:
+            return
+        if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
+            return  # this node has more recent information
+        self._check_disk(form.disks)
+        if self._refusal is None and membership.node_id in dict(form.disks):
+            self._enter(form.cluster_uuid, form.disks, f"joined the cluster that {name!r} belongs to")
+
+    def _enter(self, cluster_uuid: bytes, disks: tuple[tuple[str, bytes], ...], how: str) -> None:
+        """
+        Join a cluster by writing its id and its members' disk ids to the identity file.
+
+        This node belongs to the cluster once the write is durable.
+        """
+        self._disk.change(cluster_uuid=cluster_uuid, disks=disks, backs="")
+        self._out.log(
+            logging.INFO,
+            "cluster.formed",
+            f"{how}: id {cluster_uuid.hex()[:12]}",
+            cluster_uuid=cluster_uuid.hex(),
+        )
+
+    # -- status
+
+    def status(self) -> dict[str, Any]:
+        return {"is_formed": False, "problems": self.problems()}
+
+    def problems(self) -> list[str]:
+        """Return human-readable reasons why this node does not belong to a cluster yet."""
+        if self._peers.membership.cluster_uuid or self._refusal is not None:
+            return self.awaited()
+        lines = []
+        for name, peer in self._peers.known.items():
+            if peer.problem:
+                lines.append(peer.problem)
+            elif peer.announce is None:
+                lines.append(f"member {name!r} has not answered")
+            elif not peer.is_up:
+                lines.append(f"member {name!r} is away, or cannot be reached from here")
+        return [*lines, *self.awaited()]
+
+    def awaited(self) -> list[str]:
+        """
+        Return human-readable messages that describe what must happen before this node can join a cluster.
+
+        For example, the node may have to be added to the member list, or the member that was chosen to form the cluster
+        may have to become reachable again.
+        """
+        known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
+        if self._refusal is not None:
+            return [self._refusal.message]
+        if node_id not in membership.records:
+            endpoint = membership.configured[node_id]
+            return [
+                f"{node_id!r} is not a member of the cluster: run `coordlib members add {node_id}={endpoint}`"
+            ]
+        if membership.cluster_uuid:
+            return ["the leader has not recorded this disk yet: see `coordlib members list`"]
+        digest = self._peers.membership.digest
+        announced = {
+            name: peer.announce
+            for name, peer in known.items()
+            if peer.announce is not None and peer.announce.members_digest == digest
+        }
+        if any(announce.cluster_uuid for announce in announced.values()):
+            return []
+        backs = {node_id: self._disk.identity.backs} | {name: a.backs for name, a in announced.items()}
+        backers: dict[str, list[str]] = {}
+        for name in sorted(backs):
+            if name != node_id and not known[name].is_up:
+                continue
+            candidate = name
+            for _ in backs:  # a backed member may back another one itself
+                candidate = backs.get(candidate) or candidate
+            if candidate in known and not known[candidate].is_up:
+                backers.setdefault(candidate, []).append(repr(name))
+        return [
+            f"member {candidate!r} cannot be reached from here. It may have formed the cluster, backed by "
+            f"{' and '.join(names)}: start it. Only if its disk is lost and no member belongs to a cluster, start it on an "
+            "empty directory, with all members running and none with bootstrap=True"
+            for candidate, names in backers.items()
+        ]
+
+    # -- the log interface: there is no leader and nothing to apply
+
+    term = last_index = snapshot_index = snapshot_size_bytes = 0
+    leader = ""
+    is_leader = is_handing_over = is_saving_snapshot = False
+    deadline = _NEVER
+    counters: dict[str, int] = {}
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise NotLeader("this member belongs to no cluster yet", leader_hint="")
+
+    propose = confirm_read = save_snapshot = _refuse
+
+    def hand_over(self) -> bool:
+        return False
+
+    def advance(self, now: int) -> bool:
+        return False
+
+    def tick(self, now: int) -> None:
+        """Do nothing, because all periodic work happens in `remind`."""

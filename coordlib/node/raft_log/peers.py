@@ -1,0 +1,371 @@
+"""
+Tracks the other members: their connections, their announcements, and whether they have the right disks.
+
+Members announce their cluster and their disk on every new connection. The cluster records one disk for each name. A
+disk that was wiped, copied or swapped may have lost votes and entries that other members rely on, so it must not take
+part. This module performs no I/O.
+
+Once the membership has changed, a `MemberList` precedes every announcement. From then on, only the newest list
+determines which disk is right, so that a member that has missed a replacement cannot stop the new disk.
+
+Invariant: a peer is trusted only if the current run of its process has announced this cluster's id and the disk
+recorded for its name. Only messages from trusted peers reach consensus.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Final
+
+from coordlib import cbor
+from coordlib.errors import MemberRemoved, StartError
+from coordlib.machine.members import MemberRecord
+from coordlib.node.effects import Effects, Redirect
+from coordlib.node.membership import Membership
+from coordlib.node.raft_log.own_disk import OwnDisk
+from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Profile, Refusal
+
+__all__ = ["Peer", "Peers"]
+
+SEARCH_SECONDS: Final = 3
+"""How long each of a member's two possible endpoints is tried before switching to the other."""
+
+
+class Peer:
+    """This node's information about another member. A position is the (term, index) of a log's last entry."""
+
+    __slots__ = (
+        *("acknowledged", "acknowledged_by", "announce", "incarnation", "is_behind", "is_trusted", "is_up"),
+        *("endpoint", "missed_seconds", "offered_disk", "problem", "since", "status", "status_ms", "told"),
+    )
+
+    def __init__(self, since: int, endpoint: str) -> None:
+        self.since = since  # from its member record
+        self.endpoint = endpoint  # where this node tries to reach it
+        self.missed_seconds = 0  # how long it has been unreachable
+        # The disk of a node that wants to become this member, while no disk is recorded.
+        self.offered_disk = b""
+        self.is_up = False  # this node's connection to it is established
+        self.incarnation = 0  # the run of its process
+        self.announce: Announce | None = None  # the latest announcement of this run
+        self.is_trusted = False
+        self.problem = ""  # a human-readable reason why it is not trusted
+        self.told = (0, 0)  # position of this node's log, as last announced to it
+        self.acknowledged = (0, 0)  # highest position that its disk has acknowledged to this node
+        self.acknowledged_by = 0  # the incarnation that did so
+        # Its disk has lost acknowledged entries, so its vote does not count until it has caught up.
+        self.is_behind = False
+        self.status: MemberStatus | None = None
+        self.status_ms = 0
+
+    @property
+    def is_formed(self) -> bool:
+        """True if the peer has announced that it belongs to a cluster."""
+        return self.announce is not None and self.announce.cluster_uuid != b""
+
+
+class Peers:
+    """
+    Tracks the other members, exchanges announcements with them, and decides which of them to trust.
+
+    Attributes:
+        is_formed: True if this node belongs to a cluster.
+        wants_bootstrap: True if the settings allow forming a cluster without waiting for all members (see `Formation`).
+    """
+
+    def __init__(self, membership: Membership, disk: OwnDisk, out: Effects) -> None:
+        self.membership = membership
+        self.disk = disk
+        self.known: dict[str, Peer] = {}
+        self.is_formed = False
+        self.wants_bootstrap = False
+        self.profile: Profile | None = None  # sent with each announcement (see `node.member.profiles`)
+        self._out = out
+        self.follow()
+
+    def enter_cluster(self) -> None:
+        """Mark this node as belonging to a cluster, and load the members and their disks from its identity file."""
+        identity = self.disk.identity
+        self.is_formed = True
+        self.wants_bootstrap = False
+        self.membership.learn_cluster(identity.cluster_uuid, identity.disks)
+        self.membership.learn_disks((*identity.disks, *identity.recorded))
+        if identity.member_list:
+            version, records, endpoints = cbor.decode(identity.member_list)
+            self.membership.learn(version, map(MemberRecord._make, records))
+            self.membership.learn_endpoints(endpoints)
+        self.follow()
+
+    # -- membership changes
+
+    def follow(self) -> list[str]:
+        """
+        Update the peers and their connections to match the member list.
+
+        Return the names of the peers that have been removed or replaced.
+        """
+        membership, links = self.membership, self._out.links
+        records = membership.records
+        gone = [
+            name
+            for name, peer in self.known.items()
+            if name not in records or records[name].since != peer.since
+        ]
+        for name in gone:
+            del self.known[name]
+            links[name] = Redirect("", is_new_member=True)
+        for name, endpoint in membership.endpoints.items():
+            peer = self.known.get(name)
+            if peer is None and name != membership.node_id:
+                self.known[name] = Peer(records[name].since, endpoint)
+                links[name] = Redirect(endpoint, is_new_member=True)
+            elif peer is not None and peer.endpoint != endpoint:
+                peer.endpoint = endpoint
+                links[name] = Redirect(endpoint, is_new_member=name in links and links[name].is_new_member)
+        return gone
+
+    def search(self) -> None:
+        """Try the alternative endpoints of members that have been unreachable for a while. Called once a second."""
+        for name, peer in self.known.items():
+            peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
+            if peer.missed_seconds > SEARCH_SECONDS:
+                peer.missed_seconds = 1
+                self.membership.try_next_endpoint(name)
+
+    def take_member_list(self, member_list: MemberList) -> bool:
+        """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
+        membership = self.membership
+        if not member_list.cluster_uuid or self.disk.identity.cluster_uuid not in (
+            b"",
+            member_list.cluster_uuid,
+        ):
+            return False
+        membership.learn_cluster(member_list.cluster_uuid, member_list.founders)
+        if member_list.cluster_uuid != membership.cluster_uuid:
+            return False
+        membership.learn(member_list.version, member_list.records)
+        membership.learn_endpoints(member_list.endpoints)
+        lacking = dict(membership.member_list.endpoints).keys() - dict(member_list.endpoints).keys()
+        return self.is_formed and (member_list.version < membership.version or bool(lacking))
+
+    def take_offer(self, name: str, announce: Announce) -> bool:
+        """
+        Remember the disk id announced by a node that wants to join as the member `name`.
+
+        Return True if the id is new and was accepted. It is only accepted if no disk is recorded for that member yet.
+        """
+        peer = self.known.get(name)
+        if peer is None or name in self.membership.disks or peer.offered_disk == announce.disk_id:
+            return False
+        # Only a founding member joins before its disk is recorded. Any other used disk was removed or replaced.
+        if announce.cluster_uuid and (peer.since or announce.cluster_uuid != self.membership.cluster_uuid):
+            return False
+        peer.offered_disk = announce.disk_id
+        return True
+
+    def check_membership(self) -> None:
+        """
+        Check that this node is still a member of the cluster.
+
+        Raises:
+            MemberRemoved: This node has been removed from the cluster, or replaced by another disk.
+        """
+        name, record = self.membership.node_id, self.membership.records.get(self.membership.node_id)
+        if not self.membership.version:
+            return
+        if record is None:
+            raise MemberRemoved(
+                f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
+                "`coordlib members add`, or attach without a vote by coordlib.connect(...)",
+                node=name,
+            )
+        if record.disk_id != self.disk.identity.disk_id and (record.disk_id or record.since):
+            raise MemberRemoved(
+                f"member {name!r} was replaced, and the cluster has given up this data_dir. Unless another machine has "
+                "taken its place, start it on an empty directory",
+                node=name,
+            )
+
+    # -- what this node announces
+
+    def announcement(self, name: str) -> Announce:
+        peer, membership, identity = self.known[name], self.membership, self.disk.identity
+        peer.told = last_term, last_index = self.disk.reached
+        remembered_term, remembered_index = peer.acknowledged
+        return Announce(
+            cluster_uuid=identity.cluster_uuid,
+            disk_id=identity.disk_id,
+            members_digest=membership.digest,
+            wants_bootstrap=self.wants_bootstrap,
+            last_index=last_index,
+            last_term=last_term,
+            known_disks=tuple((node, membership.disks.get(node, b"")) for node in membership.endpoints),
+            remembered_term=remembered_term,
+            remembered_index=remembered_index,
+            wants_answer=self.is_formed and not peer.is_formed,
+            backs=identity.backs,
+        )
+
+    def announce(self, name: str) -> None:
+        """
+        Send this node's cluster id, disk id and log position to the peer `name`.
+
+        While the cluster is forming, nothing is sent if a change to the identity file has yet to be written.
+        """
+        if self.is_formed and (self.membership.version or not all(self.membership.endpoints.values())):
+            self._out.send(name, self.membership.member_list)
+        if self.is_formed or self._out.identity is None:
+            if self.profile is not None:
+                self._out.send(name, self.profile)
+            self._out.send(name, self.announcement(name))
+
+    def announce_to_all(self, *, only_unheard: bool = False) -> None:
+        """Announce this node to all connected peers, or only to those that have not announced a cluster yet."""
+        for name, peer in self.known.items():
+            if peer.is_up and not (only_unheard and peer.is_formed):
+                self.announce(name)
+
+    # -- what peers announce
+
+    def record_announcement(self, name: str, announce: Announce) -> bool:
+        """Record a peer's announcement. Return False if both nodes are forming a cluster but have different member lists."""
+        peer = self.known[name]
+        peer.announce = announce
+        peer.is_trusted = False
+        peer.problem = ""
+        is_forming = not announce.cluster_uuid and not self.membership.cluster_uuid
+        if not is_forming or announce.members_digest == self.membership.digest:
+            return True
+        if any(disk for _, disk in announce.known_disks):  # then its digest is not from its settings
+            peer.problem = f"member {name!r} has found a cluster, and is waiting to join it"
+            return False
+        peer.problem = (
+            f"member {name!r} was given a different list of members from this node "
+            f"({', '.join(self.membership.endpoints)}): give every member the same list, then restart"
+        )
+        self._out.log(logging.ERROR, "members.differ", peer.problem, peer=name)
+        return False
+
+    def compare_position(self, name: str, announce: Announce) -> None:
+        """Check whether a peer's log is now shorter than what it had acknowledged, and mark the peer as behind if so."""
+        peer = self.known[name]
+        term, index = peer.acknowledged
+        # Nothing that the current run has acknowledged can be lost, so in that case the announcement is just late.
+        is_late = peer.acknowledged_by == peer.incarnation
+        peer.is_behind = (announce.last_term, announce.last_index) < peer.acknowledged and not is_late
+        if peer.is_behind:
+            self._out.log(
+                logging.ERROR,
+                "disk.behind",
+                f"member {name!r} came back with less than its disk had acknowledged (entry {announce.last_index} "
+                f"of term {announce.last_term} instead of {index} of {term}): it does not vote until it has caught up",
+                peer=name,
+            )
+
+    def judge(self, name: str) -> Refusal | Form | MemberList | None:
+        """
+        Decide whether the peer `name` is trusted, and return the reply to its announcement, if any.
+
+        Raises:
+            StartError: The cluster has a different disk recorded for this node, so this node must stop.
+        """
+        peer, identity = self.known[name], self.disk.identity
+        announce = peer.announce
+        assert announce is not None
+        if not self.check_cluster(name, announce.cluster_uuid):
+            # Another cluster's disk records are irrelevant here, and must not stop a healthy member.
+            return None
+        if announce.cluster_uuid and not self.membership.version:
+            self.check_own_disk(announce.known_disks)
+        known = self.membership.disks.get(name)
+        if known is None:
+            self.take_offer(name, announce)
+            peer.problem = f"the disk of member {name!r} is new and not recorded yet"
+        elif known != announce.disk_id:
+            peer.problem = _wrong_disk(name, known, announce.disk_id)
+            self._out.log(logging.ERROR, "disk.differs", peer.problem, peer=name)
+            return Refusal("disk-differs", peer.problem)
+        else:
+            peer.problem = ""
+            peer.is_trusted = announce.cluster_uuid != b""
+        if announce.cluster_uuid:
+            return None
+        return (
+            self.membership.member_list
+            if self.membership.version
+            else Form(identity.cluster_uuid, identity.disks)
+        )
+
+    def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
+        """Return True unless the peer `name` belongs to a different cluster, in which case log an error and return False."""
+        peer, own = self.known[name], self.disk.identity.cluster_uuid
+        if not own or cluster_uuid in (b"", own):
+            return True
+        problem = (
+            f"member {name!r} belongs to another cluster ({cluster_uuid.hex()[:12]}) than this node "
+            f"({own.hex()[:12]}): one of them runs with the wrong data_dir"
+        )
+        if peer.problem != problem:
+            peer.problem = problem
+            self._out.log(logging.ERROR, "cluster.differs", problem, peer=name)
+        return False
+
+    def check_own_disk(self, disks: Iterable[tuple[str, bytes]]) -> None:
+        """
+        Check that `disks` does not list a different disk for this node.
+
+        Raises:
+            StartError: The cluster has a different disk recorded for this node.
+        """
+        node_id, disk_id = self.membership.node_id, self.disk.identity.disk_id
+        known = dict(disks).get(node_id, b"")
+        if known and known != disk_id:
+            raise StartError(_wrong_disk(node_id, known, disk_id))
+
+    def knows_this_disk(self, name: str) -> bool:
+        """Return True if the peer `name` belongs to this cluster and has this node's current disk id on record."""
+        announce, identity = self.known[name].announce, self.disk.identity
+        return (
+            announce is not None
+            and identity.cluster_uuid != b""
+            and announce.cluster_uuid == identity.cluster_uuid
+            and (self.membership.node_id, identity.disk_id) in announce.known_disks
+        )
+
+    def record_members(self) -> None:
+        """
+        Save the current member list in the identity file, if it has changed.
+
+        Otherwise, a restart before the next snapshot would make this node forget the newer members, whose votes may be
+        needed for a majority.
+        """
+        identity, membership = self.disk.identity, self.membership
+        if membership.version or membership.records.keys() - membership.configured.keys():
+            member_list = membership.member_list
+            # A member's endpoints may alternate (see `search`), which is not worth a write.
+            endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]
+            data = cbor.encode((member_list.version, member_list.records, endpoints))
+            if data != identity.member_list:
+                self.disk.change(member_list=data)
+            return
+        recorded = dict(self.membership.disks.items() - dict(identity.disks).items())
+        if recorded != dict(identity.recorded):
+            self.disk.change(recorded=tuple(sorted(recorded.items())))
+
+    def unrecorded_disks(self) -> list[tuple[str, bytes]]:
+        """Return the (name, disk id) pairs of the joining members whose disks are not in the member list yet."""
+        return [
+            (name, peer.offered_disk)
+            for name, peer in self.known.items()
+            if peer.offered_disk and name not in self.membership.disks
+        ]
+
+
+def _wrong_disk(name: str, known: bytes, found: bytes) -> str:
+    return (
+        f"member {name!r} came with disk {found.hex()[:12]}, but this cluster knows it by disk {known.hex()[:12]}: its "
+        "data_dir was wiped, copied or swapped. It may lack votes and entries that the other members rely on. "
+        f"Give the member its own directory back. If that is lost, run `coordlib members replace {name}`, and start "
+        "the member again"
+    )

@@ -1,0 +1,508 @@
+"""
+An `OrderedLog` that the members keep themselves, using Raft and their own disks. This module performs no I/O.
+
+It owns the consensus core (`RawNode`) and provides everything that the core needs from a node: the ordering of writes
+and messages, trust in the other members' disks, and the transfer of snapshots.
+
+Invariant: a message that depends on a write is sent only after `persisted`. The core holds such messages back.
+
+Invariant: a disk's votes and acknowledgements count only in configurations that refer to that disk. This needs care,
+because configurations contain names, and a replaced member's name passes to an empty disk. In a log that lacks the new
+member's entry, the name may still refer to the old disk, so the owner of that log ignores the new disk's answers
+(`_is_namesake`). A configuration that refers to the new disk carries its member list, so the owner of that log stops
+trusting the old disk.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Any, Final
+
+from coordlib.config.model import Timing, Tuning
+from coordlib.errors import StorageCorrupt
+from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
+from coordlib.node.effects import OWN, CompactLog, Effects
+from coordlib.node.raft_log.configuration import ConfigurationEntry
+from coordlib.node.raft_log.peers import Peers
+from coordlib.node.raft_log.transfer import (
+    CHUNKS_IN_FLIGHT_MAX,
+    SnapshotReceiver,
+    SnapshotSaver,
+    SnapshotSenders,
+)
+from coordlib.raft.config import RaftConfig
+from coordlib.raft.messages import (
+    AppendReply,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    HeartbeatReply,
+    SnapshotMeta,
+    VoteReply,
+)
+from coordlib.raft.rawnode import RawNode, Ready
+from coordlib.storage.base import CORRUPT_REMEDY, EventStorage, Persist, RecoveredGroup
+from coordlib.wire.messages import Announce, EventsChunk, Form, SnapshotAck, SnapshotChunk
+
+__all__ = ["ReplicatedLog"]
+
+RETAINED_SIZE_BYTES: Final = 16 * 1024 * 1024
+"""The maximum size of the entries retained after a small snapshot. These entries are also kept in memory."""
+
+RETAINED_SIZE_BYTES_LOW: Final = 2 * 1024 * 1024
+"""The maximum size of the retained entries while the disk is nearly full."""
+
+_COMMAND: Final = int(EntryKind.COMMAND)
+_KIND: Final = attrgetter("kind")
+
+
+class ReplicatedLog:
+    """
+    An `OrderedLog` that is replicated with Raft and stored on the members' own disks.
+
+    See `OrderedLog` for the methods that a group uses. The other methods are for the kernel and the driver.
+
+    Args:
+        recovered: The log found on disk, or None for a member that has just entered its cluster.
+        snapshot: The payload of the recovered snapshot, in pieces.
+        begin_restore: Starts building a new state for the group's machine.
+        events: The storage for the events that a received snapshot needs.
+        core_type: The factory for the consensus core. Tests pass in an instrumented version.
+    """
+
+    def __init__(
+        self,
+        *,
+        timing: Timing,
+        tuning: Tuning,
+        peers: Peers,
+        out: Effects,
+        recovered: RecoveredGroup | None,
+        snapshot: Iterable[bytes],
+        begin_restore: Callable[[], SnapshotSink],
+        events: EventStorage,
+        random_ticks: Callable[[int, int], int],
+        now: int,
+        reads_by_lease: bool,
+        core_type: Callable[..., RawNode] = RawNode,
+    ) -> None:
+        self.tuning = tuning
+        self._peers = peers
+        self._disk = peers.disk
+        self._out = out
+        membership = peers.membership
+        peers.enter_cluster()
+        if recovered is None:
+            recovered = RecoveredGroup(HardState(0, ""), None, [])
+        founders = tuple(name for name, _ in membership.founders)
+        meta = recovered.snapshot or SnapshotMeta(0, 0, Configuration(founders))
+        if meta.term > recovered.hard_state.term:
+            # A snapshot is only written after the term in which it ends, so the log has lost more than a torn final
+            # write.
+            raise StorageCorrupt(
+                f"the log ends in term {recovered.hard_state.term}, before the snapshot at {meta.index} of term "
+                f"{meta.term}: the disk has lost acknowledged writes; {CORRUPT_REMEDY}"
+            )
+        self.raft = raft = core_type(
+            RaftConfig(
+                node_id=membership.node_id,
+                heartbeat_ticks=timing.heartbeat_ms,
+                # Two intervals can also pass after an AppendEntries, so no follower waits longer than that.
+                idle_heartbeat_ticks=min(2 * timing.heartbeat_ms, timing.election_ms_min // 3),
+                election_ticks_min=timing.election_ms_min,
+                election_ticks_max=timing.election_ms_max,
+                reads_by_lease=reads_by_lease,
+                drift_percent=timing.drift_percent,
+                append_entries_max=tuning.append_entries_max,
+                spare_batch_ticks=tuning.spare_batch_ms,
+                probe_size_bytes_max=tuning.probe_size_bytes_max,
+                inflight_messages_max=tuning.inflight_messages_max,
+                uncommitted_size_bytes_max=tuning.uncommitted_size_bytes_max,
+                committed_entries_max=tuning.committed_entries_max,
+            ),
+            hard_state=recovered.hard_state,
+            snapshot=meta,
+            entries=recovered.entries,
+            random_ticks=random_ticks,
+            now=now,
+            decode_configuration=lambda data: ConfigurationEntry.decode(data).configuration,
+        )
+        self._ready: Ready | None = None  # being written
+        end = (raft.log.last_term, raft.last_index)
+        self._disk.log_found(max(end, recovered.cut_from))
+        if end < self._disk.reached:
+            self._disk.log_truncated(end)
+
+        self.committed: deque[Entry] = deque()
+        self.has_news = False
+        self.confirmed: list[tuple[object, int]] = []
+        self.failed: list[object] = []
+        self.restored: SnapshotSink | None = None
+        self.received_ms = now
+        self.snapshot_index = meta.index
+        self.snapshot_size_bytes = 0
+        self.is_saving_snapshot = False
+        self.is_disk_low = False
+        # Use the core's methods directly, since there is nothing to add.
+        self.propose = raft.propose
+        self.confirm_read = raft.request_read
+
+        self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
+        # One chunk of the snapshot is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
+        self._is_piece_due = False
+        # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
+        self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
+        self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
+        self._receiver = SnapshotReceiver(raft, out, begin_restore, events)
+        if meta.index:
+            self.restored = begin_restore()
+            for piece in snapshot:
+                self.restored.feed(piece)
+
+        self._was_barred = False
+        self._known_revision = membership.revision
+        # A configuration in this log shows that the log has the committed entries up to this index.
+        self._listed_index = 0
+        self._take_configuration()
+        for name, peer in peers.known.items():
+            if peer.announce is not None:
+                self._take_announcement(name, peer.announce, is_repeated=True)
+
+    # -- for the group
+
+    @property
+    def term(self) -> int:
+        return self.raft.term
+
+    @property
+    def leader(self) -> str:
+        return self.raft.leader
+
+    @property
+    def is_leader(self) -> bool:
+        return self.raft.is_leader
+
+    @property
+    def is_handing_over(self) -> bool:
+        return self.raft.is_transferring
+
+    @property
+    def last_index(self) -> int:
+        return self.raft.last_index
+
+    @property
+    def wants_commits(self) -> bool:
+        return self.raft.wants_commits
+
+    @wants_commits.setter
+    def wants_commits(self, is_wanted: bool) -> None:
+        self.raft.wants_commits = is_wanted
+
+    def hand_over(self) -> bool:
+        return self.raft.is_transferring or self.raft.transfer_leadership(None)
+
+    def save_snapshot(self, index: int, state: SnapshotSource) -> None:
+        log = self.raft.log
+        self.is_saving_snapshot = True
+        self._saver.begin(SnapshotMeta(index, log.term_at(index), log.configuration_at(index)), state)
+
+    # -- time, and what follows from it
+
+    @property
+    def deadline(self) -> int:
+        """The latest time at which `tick` must be called."""
+        deadline = self.raft.deadline
+        if self._senders.transfers:
+            deadline = min(deadline, self._senders.deadline)
+        return 0 if self._saver.source is not None or self._chunks else deadline
+
+    def tick(self, now: int) -> None:
+        self._is_piece_due = self._saver.source is not None
+        if self._chunks:
+            name, chunk = self._chunks.popleft()
+            ack = self._receiver.receive(name, chunk)
+            if ack is not None:
+                self._out.send(name, ack)
+        self.raft.tick(now)
+
+    def advance(self, now: int) -> bool:
+        """
+        Process the Raft core's pending messages, log writes and committed entries. Return True if there were any.
+
+        If this sets `Effects.persist`, do not call it again until `persisted` has been called.
+        """
+        raft, out = self.raft, self._out
+        if raft.log.configuration is not self._configuration:
+            self._take_configuration()
+        if self._known_revision != self._peers.membership.revision:
+            self._take_members()
+        if self._was_barred and not raft.is_barred:
+            self._was_barred = False
+            self._peers.announce_to_all()  # its votes count again
+        if not raft.has_ready():
+            if self._is_piece_due:
+                self._is_piece_due = False
+                self._saver.step()
+            if self._senders.transfers:
+                self._senders.step(now)
+            return False
+        self._ready = ready = raft.ready()
+        if ready.reads or ready.failed_reads or ready.is_leadership_changed:
+            self.has_news = True
+            self.confirmed += ready.reads
+            self.failed += ready.failed_reads
+            if ready.is_leadership_changed:
+                self._senders.stop_all()
+        for receiver, message in ready.messages:
+            out.send(receiver, message)
+        for follower in ready.snapshots_wanted:
+            self._senders.start(follower, now)
+        self._saver.log_grew(ready.entries)
+        last = ready.entries[-1] if ready.entries else ready.snapshot
+        if last is not None:
+            if ready.snapshot is not None or _COMMAND in map(_KIND, ready.entries):
+                self.received_ms = now
+            end = (last.term, last.index)
+            if end >= self._disk.reached:
+                self._disk.reached = end
+            else:
+                self._disk.log_truncated(end)
+        if last is not None or ready.hard_state is not None:
+            out.persist = [Persist(out.group, ready.hard_state, ready.entries, ready.snapshot)]
+        else:
+            self.persisted()
+        return True
+
+    # -- reports from the disk
+
+    def persisted(self) -> None:
+        """Send the messages and release the committed entries that were waiting for the last write to become durable."""
+        ready = self._ready
+        assert ready is not None
+        for receiver, message in self.raft.persisted(ready):
+            self._out.send(receiver, message)
+        if ready.snapshot is not None:
+            # A snapshot from the leader replaces the log, including everything that is waiting to be applied.
+            index = self.snapshot_index = ready.snapshot.index
+            self.committed.clear()
+            self._saver.abort()
+            self._is_piece_due = self.is_saving_snapshot = False
+            self.restored = self._receiver.take_state(ready.snapshot)
+            self.has_news = True
+            self._out.disk.append(CompactLog(index))
+        self.committed += ready.committed
+
+    def continue_saving(self) -> None:
+        """Write another chunk of this member's snapshot right away, if the snapshot has fallen behind the log."""
+        self._is_piece_due |= self._saver.is_behind
+
+    def snapshot_stored(self, origin: str, meta: SnapshotMeta) -> None:
+        """
+        Handle a snapshot file that has become durable.
+
+        If this member took the snapshot, compact the log. If the snapshot came from the leader, install it.
+        """
+        if origin != OWN:
+            self._receiver.stored(meta)
+            return
+        log = self.raft.log
+        size_bytes_max = max(RETAINED_SIZE_BYTES, self._saver.size_bytes // 2)
+        if self.is_disk_low:
+            size_bytes_max = RETAINED_SIZE_BYTES_LOW
+        retained = log.count_before(meta.index, self.tuning.entries_retained, size_bytes_max)
+        self.raft.compact(meta.index, retained, hold_bytes_max=4 * size_bytes_max)
+        self.is_saving_snapshot = False
+        self.snapshot_index = log.snapshot.index
+        self.snapshot_size_bytes = self._saver.size_bytes
+        self._out.disk.append(CompactLog(log.start_index))
+        self._out.log(logging.DEBUG, "snapshot.taken", f"snapshot at index {meta.index}", index=meta.index)
+
+    def chunk_sent(self, follower: str, chunk: SnapshotChunk) -> None:
+        self._senders.chunk_sent(follower, chunk)
+
+    def chunk_failed(self, follower: str, now: int) -> None:
+        self._senders.chunk_failed(follower, now)
+
+    def transfer_outdated(self, follower: str) -> None:
+        """
+        Abort the snapshot transfer to `follower`, because the snapshot refers to events that have been deleted.
+
+        The next transfer uses a newer snapshot, which does not need those events.
+        """
+        self._senders.stop(follower)
+
+    # -- other members
+
+    def peer_up(self, name: str, *, is_same_run: bool) -> None:
+        """
+        Announce this node to a member whose connection has just been established.
+
+        `is_same_run` is True if the member's process has not restarted since its last announcement.
+        """
+        peer = self._peers.known[name]
+        self._peers.announce(name)
+        if is_same_run and peer.announce is not None:
+            # The answers to its announcement could not be sent while there was no connection.
+            self._take_announcement(name, peer.announce, is_repeated=True)
+        self.raft.report_reachable(name)
+
+    def peer_down(self, name: str) -> None:
+        self.raft.report_unreachable(name)
+        self._senders.stop(name)
+
+    def remind(self) -> None:
+        """Repeat this node's announcement to the peers that may not have received it. Called once a second."""
+        membership = self._peers.membership
+        # The answers show whether this member has been removed, and where the others are.
+        is_lost = (membership.version and not self.leader) or not all(membership.endpoints.values())
+        self._peers.announce_to_all(only_unheard=not is_lost)
+
+    def receive(self, name: str, message: Any, now: int) -> bool:
+        """Handle a log message from the member `name`. Return False if it was ignored because the sender is not trusted."""
+        kind = type(message)
+        peer = self._peers.known[name]
+        if kind is Announce:
+            self._take_announcement(name, message)
+        elif kind is Form:
+            pass  # a late answer, since this member already belongs to a cluster
+        elif not peer.is_trusted:
+            return False
+        elif kind is SnapshotChunk:
+            self._chunks.append((name, message))
+        elif kind is EventsChunk:
+            ack = self._receiver.receive_events(name, message)
+            if ack is not None:
+                self._out.send(name, ack)
+        elif kind is SnapshotAck:
+            self._senders.acknowledged(name, message, now)
+        elif (
+            peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since)
+        ):
+            return False
+        else:
+            if kind is AppendReply:
+                position = (message.match_term, message.match_index)
+                if message.is_success and position >= peer.acknowledged:
+                    peer.acknowledged = position
+                    peer.acknowledged_by = peer.incarnation
+                    peer.is_behind = False
+            elif kind is VoteReply and message.is_granted and peer.is_behind:
+                return False
+            self.raft.step(name, message)
+        return True
+
+    def _take_announcement(self, name: str, announce: Announce, *, is_repeated: bool = False) -> None:
+        """
+        Process and answer a peer's announcement of its cluster id, disk id and log position.
+
+        This decides whether the peer is trusted, and notifies the Raft core if either node has lost log entries.
+
+        Args:
+            is_repeated: True if the announcement was received earlier, and is being re-evaluated with current
+                information.
+        """
+        peers, raft, peer = self._peers, self.raft, self._peers.known[name]
+        peers.record_announcement(name, announce)
+        if not is_repeated:
+            peers.compare_position(name, announce)
+        answer = peers.judge(name)
+        if answer is not None:
+            self._out.send(name, answer)
+        if not is_repeated and (announce.wants_answer or peer.is_behind):
+            # The announcement may be older than the member's last acknowledgement. In that case the member corrects it
+            # when it receives the position that this node remembers.
+            peers.announce(name)
+        if not peer.is_trusted:
+            return
+        remembered = (announce.remembered_term, announce.remembered_index)
+        if peers.membership.version and not peers.knows_this_disk(name):
+            remembered = (0, 0)  # the position belongs to an earlier disk with this name
+        if remembered > self._disk.reached:
+            self._bar_until(remembered)
+        elif peer.told < remembered and not raft.is_barred:
+            peers.announce(name)
+        raft.report_reachable(name)
+        if peer.is_behind and not is_repeated:
+            raft.report_lost(name, announce.last_index)
+        # A trusted member's disk records are committed. This node may be unable to get them from the log, because the
+        # current leader may be the very member whose disk was recorded while this node was down.
+        membership = peers.membership
+        if membership.learn_disks(item for item in announce.known_disks if item[0] not in membership.disks):
+            self._take_members()
+
+    def _bar_until(self, remembered: tuple[int, int]) -> None:
+        """Stop this member from voting until its log reaches the position `remembered`, because its disk has lost data."""
+        raft = self.raft
+        raft.bar_until(*remembered)
+        if raft.is_barred and not self._was_barred:
+            self._was_barred = True
+            term, index = remembered
+            self._out.log(
+                logging.ERROR,
+                "disk.behind",
+                f"this disk holds less than it had acknowledged (entry {raft.last_index} of term {raft.log.last_term} "
+                f"instead of {index} of {term}): no vote until it has caught up. Was an old copy of data_dir put back?",
+                remembered_index=index,
+            )
+
+    def _take_configuration(self) -> None:
+        """Update the member list from the newest Raft configuration in the log."""
+        log, membership = self.raft.log, self._peers.membership
+        self._configuration, index = log.configuration, log.configuration_index
+        if index > log.snapshot.index:  # a snapshot's member list is part of its state
+            _, version, records = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
+            self._listed_index = max(self._listed_index, version)
+            membership.learn(version, records)
+        record = membership.records.get(membership.node_id)
+        self.raft.is_namesake = record is None or self._is_namesake(record.since)
+
+    def _is_namesake(self, since: int) -> bool:
+        """
+        Return True if the Raft configuration may be older than the member that was added at log index `since`.
+
+        In that case, the member's name in the configuration may still refer to an earlier member with the same name.
+        """
+        return since > max(self.raft.commit_index, self._listed_index)
+
+    def _take_members(self) -> None:
+        """Save a changed membership to disk, and start trusting the peers whose disks are now recorded."""
+        peers = self._peers
+        self._known_revision = peers.membership.revision
+        peers.record_members()
+        for name, peer in peers.known.items():
+            announce, disk_id = peer.announce, peers.membership.disks.get(name)
+            if (
+                peer.is_formed
+                and not peer.is_trusted
+                and announce is not None
+                and announce.disk_id == disk_id
+            ):
+                self._take_announcement(name, announce, is_repeated=True)
+
+    # -- status
+
+    def problems(self) -> list[str]:
+        return [peer.problem for peer in self._peers.known.values() if peer.problem]
+
+    @property
+    def counters(self) -> dict[str, int]:
+        return {f"raft_{name}": count for name, count in self.raft.counters.items()}
+
+    def status(self) -> dict[str, Any]:
+        raft = self.raft
+        return {
+            "is_formed": True,
+            "problems": self.problems(),
+            "term": raft.term,
+            "role": raft.role.name.lower(),
+            "leader": raft.leader,
+            "commit_index": raft.commit_index,
+            "first_index": raft.log.start_index + 1,
+            "last_index": raft.last_index,
+            "last_term": raft.log.last_term,
+            "snapshot_index": self.snapshot_index,
+        }

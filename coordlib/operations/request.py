@@ -1,0 +1,566 @@
+"""
+Requests, the operations that yield them, and the runner that executes operations in a thread.
+
+An *operation* is a generator of steps, which are requests to the cluster, pauses, or application I/O. The same request
+object travels from the caller to the node thread and back::
+
+    operation ──yields──▶ runner ──sets `wake`, submits──▶ node ──sets `reply` or `error`, wakes──▶ runner ──▶ operation
+
+The runners are `run` (in a thread), `start` (in the background) and `tasks.arun` (in asyncio). The simulator has its
+own.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar, cast
+
+from coordlib.errors import CallTimeout, CommitTimeout, CoordError, NoQuorum
+from coordlib.operations.parallel import Stages, do_all
+from coordlib.wire.messages import RequestKind
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+    from types import GeneratorType
+
+
+__all__ = [
+    "FOREVER_MS",
+    "GRACE_SECONDS",
+    "AllShards",
+    "Destination",
+    "Do",
+    "Expiry",
+    "Failure",
+    "GrantListener",
+    "GrantWait",
+    "Instrument",
+    "Interruption",
+    "Join",
+    "OpGen",
+    "OrderedQuery",
+    "Pause",
+    "PiggybackedCommand",
+    "QueuedCall",
+    "Request",
+    "RequestDriver",
+    "SessionListener",
+    "SessionState",
+    "SessionView",
+    "Step",
+    "StepResult",
+    "Success",
+    "Together",
+    "Withdrawal",
+    "run",
+    "start",
+    "wake_all",
+]
+
+T = TypeVar("T")
+
+FOREVER_MS: Final = 1 << 62
+GRACE_SECONDS: Final = 0.25
+"""How long a caller waits beyond its deadline for the node to complete a request, before it gives up."""
+
+
+class SessionState(IntEnum):
+    OPENING = 0
+    CONNECTED = 1
+    SUSPENDED = 2
+    LOST = 3
+    CLOSED = 4
+    INHERITED = 5  # this is a forked child, and the session belongs to its parent
+
+
+# Cached because looking up enum members is slow.
+_ALIVE: Final = (SessionState.CONNECTED, SessionState.SUSPENDED)
+
+
+class GrantListener(Protocol):
+    """
+    The callbacks through which a lock's holder learns that the lock may be lost.
+
+    They run in the node thread, and must not block or raise.
+    """
+
+    def session_changed(self, state: SessionState) -> None:
+        """React to a state change of the session that holds the lock."""
+
+    def broken(self) -> None:
+        """Handle the lock being forcibly broken, by marking it as lost and releasing it. May be called more than once."""
+
+
+class SessionView:
+    """
+    The state of a session, which the node thread writes and other threads read.
+
+    Attributes:
+        valid_until_ms: The time, on the node's clock, until which the session is guaranteed to be alive. It never
+            decreases.
+        grants: The locks held in this session, by sequence. Any thread may add or remove one, so iterate over a copy.
+        notices: The leader's latest notices about locks, as sequence -> (token, whether it was broken). A notice can
+            arrive before the caller has its grant.
+        commits, aborts: The number of transactions since the last keep-alive, which reports them to the leader.
+    """
+
+    __slots__ = ("aborts", "commits", "grants", "notices", "session_id", "state", "ttl_ms", "valid_until_ms")
+
+    def __init__(self, ttl_ms: int) -> None:
+        self.session_id = 0
+        self.ttl_ms = ttl_ms
+        self.valid_until_ms = 0
+        self.state = SessionState.OPENING
+        self.grants: dict[int, GrantListener] = {}
+        self.notices: dict[int, tuple[int, bool]] = {}
+        self.commits = self.aborts = 0
+
+    def is_valid(self, now_ms: int) -> bool:
+        return self.state in _ALIVE and now_ms < self.valid_until_ms
+
+
+SessionListener: TypeAlias = Callable[[SessionView, SessionState], None]
+"""A callback that runs in the node thread when the session's state changes. It must not block or raise."""
+
+
+class AllShards(NamedTuple):
+    """
+    A request destination that sends the request to every shard and merges the replies into one.
+
+    Attributes:
+        merge: A function that combines the replies of the shards, given in shard order, into the fields of one reply.
+        is_final: A function that returns True if one shard's reply makes the other replies unnecessary.
+    """
+
+    merge: Callable[[list[Any]], list[Any]]
+    is_final: Callable[[list[Any]], bool] | None = None
+
+
+Destination: TypeAlias = int | AllShards | None
+"""The target of a request in a sharded cluster: a shard index, all shards, or None for the requesting object's own shard."""
+
+
+class Request:
+    """
+    A command, query or service call that the application sends through its node. An operation may only yield it once.
+
+    Args:
+        kind: A RequestKind.
+        deadline_ms: The time at which the request times out, on the node's clock.
+        sequence: For a WAIT, the command to wait for. For a LOCAL_QUERY, the log index that must be applied first. For
+            a FLUSH, the number of the write that must be durable, or 0 for none.
+        view: The only session in which the request may be sent. By default, a command uses the current session.
+        is_detached: If True, no caller waits for the request and it has no deadline. It is retransmitted until it is
+            answered or its session expires.
+        target: For a CALL, the session of the callee.
+        to: The destination shard, used by `api.routing.Router`. It is ignored in a cluster without shards.
+
+    Attributes:
+        reply, error: The outcome. The node sets exactly one of them, once.
+        sequence, view: Once a command has been sent, these identify it.
+        wake: Called when the request completes, in `loop` if that is set and in the node thread otherwise. It is None
+            if no caller is waiting.
+    """
+
+    __slots__ = (
+        "attempts",
+        "body",
+        "deadline_ms",
+        "error",
+        "is_detached",
+        "is_queued",
+        "kind",
+        "loop",
+        "refusals",
+        "reply",
+        "request_id",
+        "resend_ms",
+        "sent_ms",
+        "sequence",
+        "target",
+        "to",
+        "view",
+        "wake",
+    )
+
+    def __init__(
+        self,
+        kind: int,
+        body: bytes,
+        deadline_ms: int = FOREVER_MS,
+        *,
+        sequence: int = 0,
+        view: SessionView | None = None,
+        is_detached: bool = False,
+        target: int = 0,
+        to: Destination = None,
+    ) -> None:
+        self.kind = kind
+        self.body = body
+        self.deadline_ms = deadline_ms
+        self.sequence = sequence
+        self.view = view
+        self.is_detached = is_detached
+        self.target = target
+        self.to = to
+        self.reply: bytes | None = None
+        self.error: CoordError | None = None
+        self.wake: Callable[[], object] | None = None
+        self.loop: AbstractEventLoop | None = None
+        # Bookkeeping that only the node uses.
+        self.request_id = 0
+        self.attempts = 0
+        self.is_queued = False
+        self.sent_ms = 0  # when it was first sent
+        self.refusals = 0  # attempts that were answered with `Overloaded`
+        self.resend_ms = 0
+
+    def give_up(self) -> CoordError:
+        """
+        Return the error to raise when the node thread has not completed this request by its deadline.
+
+        The node thread is stalled and may still send the request, so the outcome of a command or a call is unknown.
+        """
+        if self.kind in (RequestKind.COMMAND, RequestKind.FLUSH):
+            return CommitTimeout(
+                "the node did not answer in time: the request may have taken effect",
+                request_id=self.request_id,
+            )
+        if self.kind == RequestKind.CALL:
+            return CallTimeout(
+                "the node did not answer in time: the call may have been delivered",
+                request_id=self.request_id,
+            )
+        return NoQuorum("the node did not answer in time; nothing was changed")
+
+
+class Withdrawal(Request):
+    """
+    A background request that undoes a command, whether or not that command has been sent yet.
+
+    If the command has not been sent, it is simply dropped. Otherwise, `undo` is called with its sequence number to
+    build the command that reverses it.
+    """
+
+    __slots__ = ("command", "undo")
+
+    def __init__(self, command: Request, undo: Callable[[int], bytes]) -> None:
+        super().__init__(RequestKind.COMMAND, b"", is_detached=True)
+        self.command = command
+        self.undo = undo
+
+
+class Expiry(Withdrawal):
+    """
+    A request to undo a command at a later time. The node thread runs it, even if the caller no longer exists.
+
+    The node thread repeatedly calls `hold_until` with the current time to find out when the request is due. If the
+    result is not in the future, the command is undone. If the result is FOREVER_MS, the request is discarded.
+    """
+
+    __slots__ = ("hold_until",)
+
+    def __init__(
+        self, command: Request, undo: Callable[[int], bytes], hold_until: Callable[[int], int]
+    ) -> None:
+        super().__init__(command, undo)
+        self.hold_until = hold_until
+
+
+class GrantWait(Request):
+    """
+    A request that waits for a lock to be granted.
+
+    The leader normally notifies the client of a grant without being asked, which completes this request. The request is
+    only sent to the leader if no notification arrives in time.
+    """
+
+    __slots__ = ()
+
+
+class OrderedQuery(Request):
+    """
+    A query whose result never reflects commands that this client submits after it.
+
+    Those commands are not sent until the query has completed.
+    """
+
+    __slots__ = ()
+
+
+class QueuedCall(Request):
+    """A call that may wait behind other calls to the same service, because its caller holds nothing that they could need."""
+
+    __slots__ = ("service",)
+
+    def __init__(self, body: bytes, deadline_ms: int, target: int, service: str) -> None:
+        super().__init__(RequestKind.CALL, body, deadline_ms, target=target)
+        self.service = service
+
+
+class PiggybackedCommand(Request):
+    """A background command that is sent along with this process's next request, or on its own after a millisecond."""
+
+    __slots__ = ()
+
+    def __init__(self, body: bytes, view: SessionView) -> None:
+        super().__init__(RequestKind.COMMAND, body, view=view, is_detached=True)
+
+
+class Interruption(Request):
+    """
+    A background request that makes a pending long-poll query return early.
+
+    A local query receives an empty reply. A WAIT completes as if its deadline had passed, even if it is submitted
+    later.
+    """
+
+    __slots__ = ("query",)
+
+    def __init__(self, query: Request) -> None:
+        kind = RequestKind.WAIT if query.kind == RequestKind.WAIT else RequestKind.LOCAL_QUERY
+        super().__init__(kind, b"", is_detached=True, to=query.to)
+        self.query = query
+
+
+class Join(Request):
+    """
+    A step that waits for another operation's request, and is never sent to the cluster itself.
+
+    The runner calls `add` with this step. That callback must arrange for the step's `reply` or `error` to be set, and
+    for its caller to be woken. If the deadline passes first, NoQuorum is raised in the operation.
+    """
+
+    __slots__ = ("add",)
+
+    def __init__(self, add: Callable[[Request], None], deadline_ms: int) -> None:
+        super().__init__(RequestKind.QUERY, b"", deadline_ms)
+        self.add = add
+
+
+class Pause(NamedTuple):
+    """A step that suspends the operation for a positive number of seconds."""
+
+    seconds: float
+
+
+class Do:
+    """
+    A step that performs application I/O, such as a database call, and sends the result back to the operation.
+
+    Args:
+        run: The blocking implementation. It must finish eventually, because even an interrupted caller waits for it.
+        arun: An optional coroutine implementation, which is cancelled together with the calling task.
+        stages: An optional generator implementation (see `Stages`), which can run concurrently with other steps without
+            a thread of its own.
+    """
+
+    __slots__ = ("arun", "run", "stages")
+
+    def __init__(
+        self,
+        run: Callable[[], Any],
+        arun: Callable[[], Awaitable[Any]] | None = None,
+        stages: Stages | None = None,
+    ) -> None:
+        self.run = run
+        self.arun = arun
+        self.stages = stages
+
+
+class Together:
+    """
+    A step that runs several steps concurrently.
+
+    When all of them have finished, the operation receives a list with a `Success` or `Failure` for each, in the given
+    order. The steps must not include detached requests, pauses or another Together.
+    """
+
+    __slots__ = ("steps",)
+
+    def __init__(self, steps: Sequence[Request | Do]) -> None:
+        self.steps = steps
+
+
+class Success(NamedTuple):
+    """The return value of a step that succeeded, as reported by `Together`."""
+
+    value: Any
+
+
+class Failure(NamedTuple):
+    """The exception raised by a step that failed, as reported by `Together`."""
+
+    error: Exception
+
+
+StepResult: TypeAlias = Success | Failure
+Step: TypeAlias = Request | Pause | Do | Together
+OpGen: TypeAlias = Generator[Step, Any, T]
+"""
+An operation: a generator of steps that can be run by either a thread or an asyncio task.
+
+An operation is responsible for its own clean-up. If the caller is interrupted or cancelled, the exception is thrown
+into the generator. After that, it may only yield detached requests, or a `Do` or `Together` that is certain to finish.
+"""
+
+Instrument: TypeAlias = Callable[[OpGen[Any]], Callable[[BaseException | None], None]]
+"""
+A hook for tracing operations, which is called with each operation when it starts.
+
+It returns a callback, which is called with the exception, or None, when the operation finishes. Neither the hook nor
+the callback may raise.
+"""
+
+
+def wake_all(requests: Iterable[Request]) -> None:
+    """Wake the callers of completed requests. Each event loop is woken only once, however many of its tasks are waiting."""
+    by_loop: dict[AbstractEventLoop, list[Callable[[], object]]] = {}
+    for request in requests:
+        wake = request.wake
+        if wake is None:
+            continue
+        if request.loop is None:
+            wake()
+        else:
+            by_loop.setdefault(request.loop, []).append(wake)
+    for loop, wakes in by_loop.items():
+        try:
+            loop.call_soon_threadsafe(_call_all, wakes)
+        except RuntimeError:
+            pass  # the loop was closed, with all its tasks
+
+
+def _call_all(wakes: list[Callable[[], object]]) -> None:
+    for wake in wakes:
+        wake()
+
+
+# --- runners ----------------------------------------------------------------------------------------------
+
+
+class RequestDriver(Protocol):
+    """The part of a running node's interface that is needed to submit requests."""
+
+    def clock(self) -> int: ...
+
+    def submit(self, request: Request) -> None: ...
+
+
+def run(driver: RequestDriver, operation: OpGen[T]) -> T:
+    """Run an operation to completion in the calling thread, and return its result."""
+    resume: Callable[[Any], Step] = operation.send
+    result: Any = None
+    while True:
+        try:
+            while True:  # inside the `try`, so that an interrupt between two steps also reaches the operation
+                step = resume(result)
+                result = None  # if this is an exception, its traceback and this frame would form a cycle
+                if isinstance(step, Request) and not step.is_detached:
+                    result = _wait(driver, step, _submit(driver, step))
+                else:
+                    result = _perform(driver, step)
+                resume = operation.send
+        except BaseException as error:
+            if cast("GeneratorType[Step, Any, T]", operation).gi_suspended:
+                # The step failed or was interrupted. The operation cleans up, and usually raises the error again.
+                resume, result = operation.throw, error
+                continue
+            result = None
+            if isinstance(error, StopIteration):
+                returned: T = error.value
+                return returned
+            raise
+
+
+def _perform(driver: RequestDriver, step: Step) -> Any:
+    """Execute any step other than a request that waits for a reply, and return the step's result."""
+    if isinstance(step, Request):
+        driver.submit(step)
+        return b""
+    if isinstance(step, Do):
+        return step.run()
+    if isinstance(step, Pause):
+        time.sleep(step.seconds)
+        return None
+    return _perform_together(driver, step.steps)
+
+
+def _submit(driver: RequestDriver, request: Request) -> threading.Lock:
+    """Submit a request, and return a held lock that is released when the request completes."""
+    # An Event costs five times as much as a bare lock, and this is on the path of every operation.
+    ended = threading.Lock()
+    ended.acquire()
+    request.wake = ended.release
+    if isinstance(request, Join):
+        request.add(request)
+    else:
+        driver.submit(request)
+    return ended
+
+
+def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> bytes:
+    """
+    Block until `request` completes, and return its reply.
+
+    Raises:
+        CoordError: The request failed, or its deadline passed while the node thread was stalled.
+    """
+    # Most requests finish by then, so we avoid reading the clock.
+    if not ended.acquire(timeout=GRACE_SECONDS):
+        left_seconds = (request.deadline_ms - driver.clock()) / 1000 + GRACE_SECONDS
+        if not ended.acquire(timeout=min(max(0.0, left_seconds), threading.TIMEOUT_MAX)):
+            raise request.give_up()
+    if request.error is not None:
+        raise request.error
+    return request.reply or b""
+
+
+def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
+    outcomes: dict[int, StepResult] = {}
+    requests = {
+        place: (step, _submit(driver, step)) for place, step in enumerate(steps) if isinstance(step, Request)
+    }
+    own = {place: step.stages or step.run for place, step in enumerate(steps) if isinstance(step, Do)}
+    if own:
+        for place, (value, failure) in do_all(own).items():
+            outcomes[place] = Success(value) if failure is None else Failure(failure)
+    for place, (request, ended) in requests.items():
+        try:
+            outcomes[place] = Success(_wait(driver, request, ended))
+        except CoordError as error:
+            outcomes[place] = Failure(error)
+    return [outcomes[place] for place in range(len(steps))]
+
+
+def start(driver: RequestDriver, operation: OpGen[None]) -> None:
+    """
+    Run an operation in the background, returning as soon as its first request has been submitted.
+
+    The operation is resumed wherever its requests complete, which is usually in the node thread. It must therefore
+    neither block nor raise, because that would stop the node. It may only yield requests, which are retransmitted
+    until they are answered, their deadline passes or their session expires.
+    """
+    request: Request | None = None
+
+    def resume() -> None:
+        nonlocal request
+        try:
+            if request is None:
+                step = next(operation)
+            elif request.error is not None:
+                step = operation.throw(request.error)
+            else:
+                step = operation.send(request.reply or b"")
+        except StopIteration:
+            return
+        assert isinstance(step, Request)
+        request = step
+        request.is_detached = True
+        request.wake = resume
+        driver.submit(request)
+
+    resume()

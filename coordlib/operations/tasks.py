@@ -1,0 +1,220 @@
+"""Run operations in asyncio tasks. See `request` for the steps that an operation yields."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from coordlib.operations.aio import asyncio
+from coordlib.operations.pool import start_thread
+from coordlib.operations.request import (
+    Do,
+    Failure,
+    Join,
+    OpGen,
+    Pause,
+    Request,
+    RequestDriver,
+    Step,
+    StepResult,
+    Success,
+)
+
+__all__ = ["arun", "wait_in_loop"]
+
+T = TypeVar("T")
+
+WATCH_SECONDS: Final = 0.25
+
+
+async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
+    """
+    Run an operation in the current task, and return its result.
+
+    If the task is cancelled, this raises CancelledError, and the operation withdraws its request in the background.
+    """
+    resume: Callable[[Any], Step] = operation.send
+    result: Any = None
+    while True:
+        try:
+            step = resume(result)
+        except StopIteration as stop:
+            returned: T = stop.value
+            return returned
+        finally:
+            result = None  # an exception would form a cycle with this frame through its traceback
+        try:
+            if isinstance(step, Request) and not step.is_detached:
+                result = await _ask(driver, step)
+            else:
+                result = await _perform(driver, step)
+            resume = operation.send
+        except GeneratorExit:
+            _abandon(driver, operation)
+            raise
+        except BaseException as error:
+            resume, result = operation.throw, error
+
+
+def wait_in_loop(
+    coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None
+) -> T:
+    """
+    Run a coroutine in another thread's event loop, with the calling thread's context, and return its result.
+
+    Raises:
+        RuntimeError: The loop was closed.
+        TimeoutError: The coroutine took longer than `timeout` seconds, and has been cancelled.
+    """
+    try:
+        future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+    except RuntimeError:
+        coroutine.close()
+        raise
+    try:
+        return future.result(timeout)
+    finally:
+        future.cancel()  # does nothing if it has finished
+
+
+def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:
+    """
+    Cancel an operation whose asyncio task is being destroyed.
+
+    The event loop is closed, so the operation can only clean up with requests that do not wait for a reply.
+    """
+    try:
+        step = operation.throw(asyncio.CancelledError())
+        while isinstance(step, Request) and step.is_detached:
+            driver.submit(step)
+            step = operation.send(b"")
+        operation.close()
+    except (StopIteration, asyncio.CancelledError):
+        pass
+
+
+async def _perform(driver: RequestDriver, step: Step) -> Any:
+    """Execute any step other than a request that waits for a reply, and return the step's result."""
+    if isinstance(step, Request):
+        driver.submit(step)
+        return b""
+    if isinstance(step, Pause):
+        return await asyncio.sleep(step.seconds)
+    if isinstance(step, Do):
+        if step.arun is not None:
+            return await step.arun()  # in the caller's task, which may own locks
+        (outcome,) = await _perform_together(driver, (step,))
+        if isinstance(outcome, Failure):
+            raise outcome.error
+        return outcome.value
+    return await _perform_together(driver, step.steps)
+
+
+async def _ask(driver: RequestDriver, request: Request) -> bytes:
+    """Submit a request and wait for its reply. Raise the request's error if it fails or times out."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[None] = loop.create_future()
+    request.loop, request.wake = loop, partial(_resolve, ended)
+    watch = _watches.get(loop)
+    if watch is None:
+        watch = _watches[loop] = _Watch()
+    watch.add(request, driver.clock)
+    try:
+        if isinstance(request, Join):
+            request.add(request)
+        else:
+            driver.submit(request)
+        await ended
+    finally:
+        watch.discard(request)
+    if request.error is not None:
+        raise request.error
+    if request.reply is None:
+        raise request.give_up()
+    return request.reply
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+class _Watch:
+    """
+    A watchdog that times out the overdue requests of one event loop if the node thread is too stalled to do so.
+
+    It uses a single timer for the whole loop, because a timer per request would cost more than the request itself.
+    """
+
+    __slots__ = ("_is_running", "_requests")
+
+    def __init__(self) -> None:
+        # An entry keeps its loop alive, so it must be removed when its task stops waiting.
+        self._requests: dict[Request, Callable[[], int]] = {}  # with the clock of its node
+        self._is_running = False
+
+    def add(self, request: Request, clock: Callable[[], int]) -> None:
+        self._requests[request] = clock
+        if not self._is_running:
+            self._is_running = True
+            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._wake_overdue)
+
+    def discard(self, request: Request) -> None:
+        self._requests.pop(request, None)
+
+    def _wake_overdue(self) -> None:
+        for request, clock in list(self._requests.items()):
+            if request.deadline_ms < clock() - WATCH_SECONDS * 1000 and request.wake is not None:
+                request.wake()
+        self._is_running = bool(self._requests)
+        if self._is_running:
+            asyncio.get_running_loop().call_later(WATCH_SECONDS, self._wake_overdue)
+
+
+_watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch]] = WeakKeyDictionary()
+
+
+async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
+    """
+    Run `steps` concurrently, and return their outcomes in order.
+
+    Raises:
+        BaseException: This task or one of the steps was interrupted. This is only raised once all steps have finished,
+            so that the caller can safely reuse the same connections.
+    """
+    loop = asyncio.get_running_loop()  # fail early if a destroyed task is unwinding without a loop
+    tasks = [asyncio.ensure_future(_begin(driver, step), loop=loop) for step in steps]
+    interrupt: BaseException | None = None
+    pending = set(tasks)
+    while pending:
+        try:
+            _, pending = await asyncio.wait(pending)
+        except asyncio.CancelledError as error:
+            interrupt = error
+            for step, task in zip(steps, tasks, strict=True):
+                if isinstance(step, Request) or step.arun is not None:  # a thread cannot be cancelled
+                    task.cancel()
+            pending = {task for task in pending if not task.done()}
+    outcomes: list[StepResult] = []
+    for task in tasks:
+        failure = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if failure is None:
+            outcomes.append(Success(task.result()))
+        elif isinstance(failure, Exception):
+            outcomes.append(Failure(failure))
+        else:
+            interrupt = interrupt or failure
+    if interrupt is not None:
+        raise interrupt
+    return outcomes
+
+
+def _begin(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
+    if isinstance(step, Request):
+        return _ask(driver, step)
+    if step.arun is not None:
+        return step.arun()
+    # The loop's executor has few threads, and all of them may be waiting for a row or a connection that this step would free.
+    return asyncio.wrap_future(start_thread(step.run, "coordlib-io"))

@@ -1,0 +1,88 @@
+"""
+All code that depends on the operating system. The rest of coordlib uses this package instead of checking the platform.
+
+It can be imported on any system. A feature that the system lacks raises an error only when it is used.
+`fork` resets coordlib's state in a forked child, and `ownership` checks who owns a path. The other modules wrap system
+calls, and their contents are exported here.
+"""
+
+from coordlib.system.clocks import CLOCK, monotonic_ms, nanosecond_clock
+from coordlib.system.descriptors import open_descriptors, open_files_max, raise_limit, with_reserve
+from coordlib.system.files import (
+    SqliteLock,
+    allocate,
+    file_system_of,
+    is_only_user,
+    sync,
+    sync_data,
+    sync_directory,
+    try_lock,
+    unlock,
+)
+from coordlib.system.polling import POLLIN, POLLOUT, Waker, open_poll, open_selector
+from coordlib.system.processes import (
+    ProcessWatcher,
+    boot_id,
+    check_member_is_supported,
+    dying_with_this_process,
+    identify_process,
+    is_gone,
+    process_tree,
+    seed_c_random,
+    stop_and_user_signals,
+)
+from coordlib.system.sockets import (
+    CAN_SHARE_PORTS,
+    duplicate_socket,
+    identify_network,
+    identify_socket,
+    is_own_host,
+    read_byte_count,
+    read_traffic,
+    short_socket_path,
+)
+from coordlib.system.users import HAS_USER_IDS, describe_user, user_name
+
+__all__ = [
+    "CAN_SHARE_PORTS",
+    "CLOCK",
+    "HAS_USER_IDS",
+    "POLLIN",
+    "POLLOUT",
+    "ProcessWatcher",
+    "SqliteLock",
+    "Waker",
+    "allocate",
+    "boot_id",
+    "check_member_is_supported",
+    "describe_user",
+    "duplicate_socket",
+    "dying_with_this_process",
+    "file_system_of",
+    "identify_network",
+    "identify_process",
+    "identify_socket",
+    "is_gone",
+    "is_only_user",
+    "is_own_host",
+    "monotonic_ms",
+    "nanosecond_clock",
+    "open_descriptors",
+    "open_files_max",
+    "open_poll",
+    "open_selector",
+    "process_tree",
+    "raise_limit",
+    "read_byte_count",
+    "read_traffic",
+    "seed_c_random",
+    "short_socket_path",
+    "stop_and_user_signals",
+    "sync",
+    "sync_data",
+    "sync_directory",
+    "try_lock",
+    "unlock",
+    "user_name",
+    "with_reserve",
+]

@@ -1,0 +1,137 @@
+"""Flushing, preallocating and locking files."""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+import sys
+from contextlib import suppress
+
+from coordlib.system import fork
+from coordlib.system.descriptors import with_reserve
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+
+def sync(descriptor: int) -> None:
+    """
+    Flush a file and all its metadata to disk.
+
+    On macOS this uses F_FULLFSYNC, because fsync(2) does not flush the drive's own cache.
+    """
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Flush the content and size of a file to disk, but not necessarily its other metadata."""
+    if sys.platform == "linux":
+        os.fdatasync(descriptor)
+    else:
+        sync(descriptor)
+
+
+def sync_directory(path: str) -> None:
+    """Make the creation, renaming and deletion of files in a directory durable. This does nothing on Windows."""
+    if sys.platform != "win32":
+        descriptor = with_reserve(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+        try:
+            sync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Extend a file with zeros to at least `size` bytes. On Linux, also reserve the space if the file system supports it."""
+    if sys.platform == "linux":
+        try:
+            os.posix_fallocate(descriptor, 0, size)
+            return
+        except OSError as exc:
+            if exc.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                raise  # reserving space is supported, but the disk is full
+    os.ftruncate(descriptor, max(size, os.fstat(descriptor).st_size))
+
+
+def is_only_user(descriptor: int) -> bool:
+    """
+    Return True if the file behind `descriptor` is not open anywhere else. Return False if it is, or if that is unknown.
+
+    The check tries to take a write lease, which Linux refuses while the file is open elsewhere.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+            return True
+    return False
+
+
+def file_system_of(directory: str) -> str:
+    """Return the type of the file system that holds `directory`, such as "ext4", or an empty string if it is unknown."""
+    try:
+        with open("/proc/mounts", encoding="utf-8", errors="replace") as file:
+            kinds = {point: kind for _, point, kind, *_ in map(str.split, file)}
+    except OSError:
+        return ""
+    path = os.path.realpath(directory)
+    while path not in kinds and path != os.path.dirname(path):
+        path = os.path.dirname(path)
+    return kinds.get(path, "")
+
+
+def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
+    """Try to lock a file with flock(2) without blocking. Return False if a conflicting lock is held."""
+    try:
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def unlock(descriptor: int) -> None:
+    """Release the flock(2) lock on a file. This also releases it in forked children that inherited the descriptor."""
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+class SqliteLock:
+    """
+    An exclusive lock on an SQLite file, which keeps other connections out until `close` is called.
+
+    Connect to the `uri` attribute with locking_mode=EXCLUSIVE. This lock replaces SQLite's own locks, which SQLite
+    tracks in memory, so that a forked child would never be able to open the file.
+
+    Raises:
+        OSError: The file cannot be created, or is already locked (`BlockingIOError`).
+    """
+
+    def __init__(self, path: str) -> None:
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)  # SQLite would let every user read it
+        self.uri = "file:" + os.path.abspath(path).translate({ord(c): f"%{ord(c):02x}" for c in "%?#"})
+        fork.register(self, is_kept=False)
+        if fcntl is None:
+            return  # Windows, which cannot fork either
+        self.uri += "?vfs=unix-none"
+        try:
+            # On Linux, the sqlite3 shell would ignore flock(2). macOS has this constant too, but another `struct flock`.
+            if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
+                fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, struct.pack("h62x", fcntl.F_WRLCK))
+            else:
+                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Release the lock. Do nothing if it has already been released."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    after_fork_in_child = close

@@ -1,0 +1,165 @@
+"""
+File ownership checks that stop the users of a host from interfering with each other.
+
+Root can write anywhere, so a command that it runs in a service's directory could leave files that the service cannot
+access. In a directory such as /tmp, any user can claim a name first, or make it a link to somewhere else. On Windows
+these checks do nothing.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shlex
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from coordlib.system.users import HAS_USER_IDS, describe_user
+
+__all__ = [
+    "ROOT",
+    "check_directory",
+    "check_links",
+    "check_not_planted",
+    "chown_advice",
+    "chown_command",
+    "is_private",
+    "is_root",
+    "nearest_directory",
+    "private_directory",
+]
+
+ROOT: Final = 0
+
+
+def is_root() -> bool:
+    return HAS_USER_IDS and os.geteuid() == ROOT
+
+
+def chown_command(path: str, uid: int) -> str:
+    """Return a shell command, quoted for a message, that makes user `uid` the owner of `path` and its contents."""
+    return f"`chown -R {describe_user(uid)} {shlex.quote(path)}`"
+
+
+def chown_advice(error: OSError, directory: str) -> str:
+    """
+    Return a hint to run `chown` if `error` was caused by a file that another user owns, or "" otherwise.
+
+    The hint is meant to be appended to an error message.
+    """
+    if error.errno != errno.EACCES or not HAS_USER_IDS:
+        return ""
+    path = os.path.abspath(error.filename or directory)
+    while not os.path.lexists(path):
+        path = os.path.dirname(path)
+    owner, user = os.lstat(path).st_uid, os.geteuid()
+    if owner == user:
+        return ""
+    # Never suggest giving away a parent such as /var/lib.
+    create = "" if os.path.lexists(directory) else f"`mkdir -p {shlex.quote(directory)}` and "
+    return f". {path} belongs to the user {describe_user(owner)}: as root, run {create}{chown_command(directory, user)}"
+
+
+def nearest_directory(path: str) -> str:
+    """Return `path` if it is a directory, and otherwise its nearest ancestor that is one."""
+    path = os.path.abspath(path)
+    while not os.path.isdir(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def check_directory(path: str) -> None:
+    """
+    Check that this process can safely create private files in the directory `path`, which need not exist yet.
+
+    Raises:
+        PermissionError: Another user may have planted the directory, or this process is root and another user owns it.
+    """
+    existing = nearest_directory(path)
+    status = os.stat(existing)
+    if is_root() and status.st_uid != ROOT and not status.st_mode & stat.S_IWOTH:
+        remedy = chown_command(path, ROOT) if os.path.isdir(path) else f"`mkdir -p {shlex.quote(path)}`"
+        raise PermissionError(
+            errno.EPERM,
+            f"{existing} belongs to the user {describe_user(status.st_uid)}, who could not use files that root creates "
+            f"there. Run this as that user. Only if the service itself runs as root, choose another path or run {remedy} first",
+        )
+    check_not_planted(path)
+
+
+def check_not_planted(path: str) -> None:
+    """Raise `PermissionError` if a component of `path` is in a world-writable directory and is owned by another user."""
+    for part, status in _foreign_parts(path):
+        if part.parent.stat().st_mode & stat.S_IWOTH:
+            raise PermissionError(
+                errno.EPERM,
+                f"{part} belongs to the user {describe_user(status.st_uid)}, and any user could have put it there. Choose "
+                f"another path, or if you trust its content, run {chown_command(str(part), os.geteuid())}",
+            )
+
+
+def check_links(path: str) -> None:
+    """Raise `PermissionError` if a component of `path` is a symbolic link that another user owns."""
+    for part, status in _foreign_parts(path):
+        if stat.S_ISLNK(status.st_mode):
+            raise PermissionError(
+                errno.EPERM,
+                f"{part} is a symbolic link of the user {describe_user(status.st_uid)}, who could point it at any file. "
+                "Give the real path",
+            )
+
+
+def _foreign_parts(path: str, links_left: int = 8) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield the existing components of `path` and of its link targets that are owned by neither this user nor root."""
+    if not HAS_USER_IDS:
+        return
+    whole = Path(path).absolute()
+    # In a user namespace, root's files have another id.
+    trusted = {os.geteuid(), ROOT, os.stat("/").st_uid}
+    for part in (*reversed(whole.parents), whole):
+        try:
+            status = part.lstat()
+        except OSError:
+            return
+        if status.st_uid not in trusted:
+            yield part, status
+        if stat.S_ISLNK(status.st_mode) and links_left:
+            yield from _foreign_parts(str(part.parent / part.readlink()), links_left - 1)
+
+
+def private_directory(stem: str, *, create: bool) -> str:
+    """
+    Return the path of a directory that only the current user can access.
+
+    The path is `stem`. If another user has taken that name, it is `stem-1`, `stem-2` and so on. An existing directory is
+    preferred, so that this user's processes agree even after an earlier name has become free.
+
+    Args:
+        create: Create the directory now, before another user can. Errors are ignored here, and surface when it is used.
+    """
+    parent, name = os.path.split(stem)
+    with suppress(OSError):
+        for found in sorted(entry for entry in os.listdir(parent) if entry.startswith(name)):
+            if is_private(f"{parent}/{found}"):
+                return f"{parent}/{found}"
+    path, number = stem, 0
+    while True:
+        if create:
+            with suppress(OSError):
+                os.mkdir(path, 0o700)
+        if is_private(path) or not os.path.lexists(path):
+            return path
+        number += 1
+        path = f"{stem}-{number}"
+
+
+def is_private(path: str) -> bool:
+    """Return True if `path` is a directory, rather than a link to one, and only this user can access it."""
+    try:
+        status = os.lstat(path)
+    except OSError:
+        return False
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077

@@ -1,0 +1,207 @@
+"""Identifying, watching and signalling processes."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import select
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from coordlib.errors import ConfigError
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+
+_PR_SET_PDEATHSIG: Final = 1
+_START_TIME_FIELD: Final = 19  # of /proc/PID/stat, counted from the field after the command
+
+
+def check_member_is_supported() -> None:
+    """Raise `ConfigError` if a member cannot run on this operating system."""
+    if fcntl is None or not hasattr(os, "fork"):
+        raise ConfigError(
+            "a member needs Linux or macOS. On this system, use coordlib.local() for development and tests, or "
+            "coordlib.connect() to reach members that run elsewhere"
+        )
+
+
+def identify_process(pid: int) -> str:
+    """
+    Return a string that uniquely identifies a running process across hosts and containers.
+
+    It consists of the process id, the kernel's boot id, and on Linux the pid namespace and the start time of the
+    process. The result is empty if the process cannot be identified.
+    """
+    with suppress(OSError, ValueError, IndexError):
+        if sys.platform == "darwin":
+            os.kill(pid, 0)
+            return f"{pid} {boot_id()}"
+        # If these differ, /proc shows another pid namespace.
+        if os.path.samefile("/proc/self", f"/proc/{os.getpid()}"):
+            with open(f"/proc/{pid}/stat", "rb") as file:
+                start_time = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
+            return f"{pid} {boot_id()} {os.readlink('/proc/self/ns/pid')} {start_time}"
+    return ""
+
+
+def boot_id() -> str:
+    """
+    Return the kernel's boot id, which changes every time the machine restarts.
+
+    Raises:
+        OSError: The system does not provide one.
+    """
+    if sys.platform == "darwin":
+        return _darwin_boot_id()
+    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+        return file.read().strip()
+
+
+def _darwin_boot_id() -> str:
+    value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
+    call = getattr(ctypes.CDLL(None), "sysctlbyname", None)
+    if call is None or call(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)):
+        raise OSError("kern.bootsessionuuid cannot be read")
+    return value.value.decode()
+
+
+class ProcessWatcher:
+    """
+    A monitor that reliably detects when processes on this host exit. Not thread-safe.
+
+    Invariant: `ended` reports only processes that were running with exactly the given identity when `watch` was called,
+    and have exited since. A reused process id can hide an exit, but can never cause a false report.
+    """
+
+    def __init__(self) -> None:
+        self._by_descriptor: dict[int, str] = {}  # pidfd -> identity
+        self._by_pid: dict[int, str] = {}  # where there are no pidfds
+        self._watched: set[str] = set()
+        self._poll = select.poll() if hasattr(os, "pidfd_open") else None
+
+    def __bool__(self) -> bool:
+        return bool(self._watched)
+
+    def watch(self, identity: str) -> bool:
+        """
+        Start watching a process. Return False if it is not running on this host.
+
+        `identity` is a result of `identify_process`, which may have come from another host.
+        """
+        number = identity.partition(" ")[0]
+        if identity in self._watched:
+            return True
+        if not (number.isascii() and number.isdecimal() and len(number) < 10):
+            return False
+        pid, descriptor = int(number), None
+        if self._poll is not None:
+            with suppress(OSError):  # an old kernel, a sandbox, or no such process
+                descriptor = os.pidfd_open(pid)
+        if identify_process(pid) != identity:  # checked after opening, so the pidfd is for this process
+            if descriptor is not None:
+                os.close(descriptor)
+            return False
+        self._watched.add(identity)
+        if self._poll is None or descriptor is None:
+            self._by_pid[pid] = identity
+        else:
+            self._by_descriptor[descriptor] = identity
+            self._poll.register(descriptor, select.POLLIN)
+        return True
+
+    def ended(self) -> list[str]:
+        """Return the identities of the watched processes that have exited since the last call, without blocking."""
+        found = [self._by_pid.pop(pid) for pid in list(self._by_pid) if is_gone(pid)]
+        if self._poll is not None:
+            for descriptor, events in self._poll.poll(0):
+                self._poll.unregister(descriptor)
+                identity = self._by_descriptor.pop(descriptor)
+                if not events & select.POLLNVAL:  # a descriptor that other code has closed proves nothing
+                    os.close(descriptor)
+                    found.append(identity)
+        self._watched.difference_update(found)
+        return found
+
+    def close(self) -> None:
+        while self._by_descriptor:
+            os.close(self._by_descriptor.popitem()[0])
+
+
+def stop_and_user_signals() -> list[int]:
+    """Return the signals that `coordlib locks run` forwards to its command. Raise `ConfigError` on Windows."""
+    if sys.platform == "win32":
+        raise ConfigError("running a command under a lock needs the signals of Linux or macOS")
+    return [signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2]
+
+
+def dying_with_this_process() -> Callable[[], None] | None:
+    """
+    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits, or None if the system cannot.
+
+    Source: PR_SET_PDEATHSIG in prctl(2). It does not apply to the child's own children, or to a set-user-ID program.
+    """
+    if sys.platform != "linux":
+        return None
+    # Look the function up now, because the child of a threaded process must not take the dynamic loader's lock.
+    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
+
+    def die_with_parent() -> None:
+        prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() != parent:  # it died before the call
+            os._exit(1)
+
+    return die_with_parent
+
+
+def seed_c_random() -> None:
+    """Seed the C library's `rand()`, which otherwise returns the same numbers in every process. Do nothing on Windows."""
+    if sys.platform != "win32":
+        ctypes.CDLL(None).srand(ctypes.c_uint(int.from_bytes(os.urandom(4))))
+
+
+def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) -> set[int]:
+    """
+    Return the process ids of `root` and, on Linux, of its descendants.
+
+    Args:
+        root: The id of the process, or None if it has exited.
+        earlier: A previous result. Its processes are still included after their parent has exited.
+        include_daemons: Whether that also applies to processes that have left our session.
+    """
+    if sys.platform != "linux":
+        return set() if root is None else {root}
+    tree, pending = set(), [] if root is None else [root]
+    for pid in earlier:
+        with suppress(OSError):
+            if include_daemons or os.getsid(pid) == os.getsid(0):
+                pending.append(pid)
+    while pending:
+        pid = pending.pop()
+        with suppress(OSError):  # it has just exited
+            is_zombie = _read_proc(f"{pid}/stat").rpartition(b")")[2].startswith(b" Z")
+            if pid not in tree and not is_zombie:
+                tree.add(pid)
+                for thread in os.listdir(f"/proc/{pid}/task"):
+                    pending += map(int, _read_proc(f"{pid}/task/{thread}/children").split())
+    return tree
+
+
+def _read_proc(path: str) -> bytes:
+    with open(f"/proc/{path}", "rb") as file:
+        return file.read()
+
+
+def is_gone(pid: int) -> bool:
+    """Return True if no process, not even a zombie, has this id. Do not use this on Windows, where signal 0 is Ctrl-C."""
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False

@@ -1,0 +1,138 @@
+"""The addresses, identities and traffic counters of sockets."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import sys
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from coordlib.system.descriptors import with_reserve
+
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+
+CAN_SHARE_PORTS: Final = sys.platform == "linux"
+"""True if the kernel can distribute the connections to a TCP port among several listeners (SO_REUSEPORT)."""
+
+_SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
+# The fields tcpi_bytes_acked and tcpi_bytes_received, which exist since Linux 4.1.
+_TCP_INFO_TRAFFIC: Final = struct.Struct("=120xQQ")
+_FIONREAD: Final = 0x541B
+
+
+def short_socket_path(path: str, cleanup: ExitStack) -> str:
+    """
+    Return a path to the Unix socket `path` that fits the system's length limit, valid until `cleanup` is closed.
+
+    On Linux, a long path is accessed through a file descriptor for its directory. Other systems use a symbolic link in
+    /tmp, which no other user can replace.
+
+    Raises:
+        OSError: The path is too long, and its directory does not exist.
+    """
+    if len(os.fsencode(path)) <= _SOCKET_PATH_SIZE_MAX:
+        return path
+    folder, name = os.path.split(os.path.abspath(path))
+    if sys.platform == "linux":
+        descriptor = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+        cleanup.callback(os.close, descriptor)
+        return f"/proc/self/fd/{descriptor}/{name}"
+    os.stat(folder)
+    link = f"/tmp/coordlib-{os.urandom(8).hex()}"
+    os.symlink(folder, link)
+    cleanup.push(suppress(FileNotFoundError))  # the system cleans /tmp
+    cleanup.callback(os.unlink, link)
+    return f"{link}/{name}"
+
+
+def identify_network() -> str:
+    """Return an identifier for this process's network namespace, or an empty string if the system has no namespaces."""
+    with suppress(OSError):
+        return os.readlink("/proc/self/ns/net")
+    return ""
+
+
+def is_own_host(host: str) -> bool:
+    """Return True if `host` resolves to an address that this process can bind to. This may block on a DNS lookup."""
+    with suppress(OSError):
+        # Pass the host as bytes, because a str would make Python import a codec in this thread.
+        for family, kind, _, _, address in socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.bind(address)
+                return True
+    return False
+
+
+def duplicate_socket(descriptor: int) -> socket.socket:
+    """
+    Return a socket object for a duplicate of `descriptor`. Unlike `os.dup`, this also works on Windows.
+
+    Raises:
+        OSError: The descriptor is closed, or is not a socket.
+    """
+    duplicate = with_reserve(lambda: socket.dup(descriptor))
+    try:
+        return socket.socket(fileno=duplicate)
+    except OSError:
+        socket.close(duplicate)
+        raise
+
+
+def identify_socket(descriptor: int) -> int:
+    """
+    Return a number that identifies a socket, even if its file descriptor is later reused for another socket.
+
+    This is normally the inode number. Sockets on Windows and TCP sockets on macOS have no inode, so a hash of the local
+    and remote addresses is used instead, which changes when the connection is closed.
+
+    Raises:
+        OSError: The descriptor is closed.
+    """
+    if sys.platform != "win32" and (inode := os.fstat(descriptor).st_ino):
+        return inode
+    with ExitStack() as restore:
+        if sys.platform != "win32":  # with a default timeout, a new socket object changes the mode
+            restore.callback(os.set_blocking, descriptor, os.get_blocking(descriptor))
+        view = socket.socket(fileno=descriptor)
+        restore.callback(view.detach)
+        addresses = [view.getsockname()]
+        with suppress(OSError):  # not connected
+            addresses.append(view.getpeername())
+    return hash(tuple(addresses))
+
+
+def read_traffic(connection: socket.socket) -> tuple[int, int] | None:
+    """
+    Return the number of bytes that a TCP connection's peer has acknowledged, and the number received from it.
+
+    Return None if the operating system does not provide these counters.
+
+    Raises:
+        OSError: The connection is closed.
+    """
+    if sys.platform == "linux":
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_TRAFFIC.size)
+        if len(info) == _TCP_INFO_TRAFFIC.size:
+            acknowledged, received = _TCP_INFO_TRAFFIC.unpack(info)
+            return acknowledged, received
+    return None
+
+
+def read_byte_count(connection: socket.socket) -> int | None:
+    """
+    Return the total number of bytes read from a TCP connection through any descriptor, or None if it is not available.
+
+    Raises:
+        OSError: The connection is closed.
+    """
+    traffic = read_traffic(connection)
+    if traffic is None:
+        return None
+    (waiting,) = struct.unpack("=i", fcntl.ioctl(connection.fileno(), _FIONREAD, bytes(4)))
+    return int(traffic[1] - waiting)
