@@ -51,11 +51,9 @@ versions-%:
 	build/$@/bin/pip install --quiet --disable-pip-version-check --editable '.[test]' $(if $(filter oldest,$*),$(OLDEST))
 	build/$@/bin/pip list --disable-pip-version-check | grep -iE '^(asyncpg|django|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
 	REQUIRE_DATABASES=1 build/$@/bin/pytest --quiet --numprocesses $(WORKERS) --dist worksteal $(ADAPTER_TESTS) $(ARGS)
-	REQUIRE_DATABASES=1 build/$@/bin/python -m pytest --quiet -p tests.django_on_psycopg2 -k 'django and not mariadb and not django-pool' \
-		tests/unit/txn/test_django.py tests/unit/txn/differential $(ARGS)
-ADAPTER_TESTS := $(addprefix tests/unit/txn/,differential test_async_sqlalchemy.py test_database_resources.py test_django.py \
-	test_advisory_locks.py test_connection_limit.py test_database_round_trips.py test_drivers.py test_failed_views.py \
-	test_http.py test_mariadb.py test_postgresql.py test_sqlalchemy.py test_sqlalchemy_settings.py test_through_the_api.py)
+	REQUIRE_DATABASES=1 build/$@/bin/python -m pytest --quiet -p tests.support.django_on_psycopg2 -k 'django and not mariadb and not django-pool' \
+		tests/integration/databases/test_django.py tests/integration/databases/test_differential.py $(ARGS)
+ADAPTER_TESTS := tests/integration/databases tests/integration/web
 
 # SQLAlchemy's and Django's own tests, each inside a transaction. Needs installed PostgreSQL. See docs/internals/contributing.md.
 # DRIVER is psycopg, psycopg2 or asyncpg. Django does not support asyncpg.
@@ -150,8 +148,8 @@ shop-faults: $(STAMP)
 # Django has one PostgreSQL driver per process, so there are two runs, each with this number of crashes.
 CRASHES ?= 100
 database-crashes: $(STAMP)
-	$(PY) -m tests.faults.databases --crashes $(CRASHES) $(ARGS)
-	$(PY) -m tests.faults.databases --crashes $(CRASHES) --django-on-psycopg2 $(ARGS)
+	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) $(ARGS)
+	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) --django-on-psycopg2 $(ARGS)
 
 # Ten times the sustainable load of each kind, from one client and from fifty, beside a bystander that holds a lock.
 overload: $(STAMP)

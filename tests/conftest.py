@@ -15,8 +15,10 @@ from hypothesis import HealthCheck, settings
 
 import coordlib
 from coordlib.testing.etcd import EtcdCluster
-from tests.clusters import Trio
-from tests.etcd.servers import servers
+from tests.support.clusters import Trio
+from tests.support.etcd import servers
+
+pytest.register_assert_rewrite("tests.support.conformance")
 
 # The same examples in each run, and no limit of time: the machine may be busy.
 settings.register_profile(

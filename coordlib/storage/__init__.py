@@ -2,7 +2,7 @@
 A node's durable storage: the log, votes, snapshots and the identity of the disk.
 
 Start with `base.py`, which defines the `LogStorage` contract. There are two implementations, both tested by
-tests/unit/storage/suite.py:
+tests/support/conformance/storage.py:
 
 * `segments.SegmentStorage` writes append-only files. `records.py` defines their byte layout, `recovery.py` reads them
   after a restart, and `snapshots.py` and `identity.py` deal with the other files in the directory. All file access goes

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import coordlib
-from tests.contract.asyncio_face import Face
-from tests.contract.backends import BACKENDS
+from tests.support.backends import BACKENDS
+from tests.support.blocking_adapter import Face
 
 REFUSALS = {
     "shards": "cannot be used in one atomic step: this cluster has shards",

@@ -21,11 +21,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
-from tests.cli.conftest import SECRET
 from tests.faults.rig.netns import NamespaceNetwork
 from tests.faults.rig.workspace import Workspace
-from tests.monitoring.conftest import TOKEN, Site
-from tests.programs import HERE, until
+from tests.integration.cli.conftest import SECRET
+from tests.integration.monitoring.conftest import TOKEN, Site
+from tests.support.programs import HERE, until
 
 MEMBERS = ("shop-0", "shop-1", "shop-2")
 GRACE_SECONDS = 30  # the default of Kubernetes

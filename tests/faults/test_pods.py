@@ -16,7 +16,7 @@ import pytest
 from tests.faults.pods import MEMBERS, Pods
 from tests.faults.rig.capabilities import NAMESPACES, find
 from tests.faults.rig.workspace import Workspace
-from tests.programs import until
+from tests.support.programs import until
 
 pytestmark = pytest.mark.slow
 IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from tests.checkers.history import HistoryWriter, Operation, load
 from tests.faults.rig.faults import ring
 from tests.faults.rig.workloads.registers_checks import (
     Contents,
@@ -24,6 +23,7 @@ from tests.faults.rig.workloads.registers_checks import (
     read_back,
 )
 from tests.faults.rig.workspace import Workspace, sweep
+from tests.support.linearizability.history import HistoryWriter, Operation, load
 
 EMPTY: dict[str, dict[str, Any]] = {"registers": {}, "own": {}, "unique": {}, "guarded": {}}
 

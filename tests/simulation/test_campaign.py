@@ -14,13 +14,13 @@ import pytest
 
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
-from tests.checkers import check
-from tests.checkers.history import load
 from tests.simulation.campaign import campaign
 from tests.simulation.campaign.campaign import MARKS_FROM_SEEDS, Outcome, main
 from tests.simulation.campaign.plan import Plan, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
-from tests.simulation.campaign.workload import Workload
+from tests.simulation.campaign.workloads import Workload
+from tests.support.linearizability import check
+from tests.support.linearizability.history import load
 
 SEED = next(seed for seed in range(100) if draw_plan(seed).members == 3)
 

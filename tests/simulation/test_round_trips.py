@@ -21,7 +21,7 @@ from coordlib.testing import Simulation
 from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
 from coordlib.txn.branches import Vote
 from tests.contract.transactions.test_transactions import Store, StoreBranch
-from tests.programs import service_of
+from tests.support.programs import service_of
 
 ONE_WAY_MS = 10
 NETWORK = NetworkProfile(
@@ -40,7 +40,7 @@ def wait_for_round_trips(count: int) -> None:
 
 
 class RemoteDatabase(Store):
-    """A resource that takes as many round trips as PostgreSQL does in tests/unit/txn/test_database_round_trips.py."""
+    """A resource that takes as many round trips as PostgreSQL does in tests/integration/databases/test_round_trips.py."""
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
         wait_for_round_trips(1)

@@ -10,7 +10,7 @@ import coordlib
 import coordlib.testing
 from coordlib.testing import Simulation
 from tests.contract.transactions.test_transactions import Store, StoreBranch
-from tests.programs import service_of
+from tests.support.programs import service_of
 
 
 def test_a_service_takes_part_in_a_simulated_cluster() -> None:

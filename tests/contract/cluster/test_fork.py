@@ -14,9 +14,9 @@ import pytest
 import coordlib
 from coordlib import system
 from coordlib.databases.sqlite import SQLite
-from tests.clusters import SECRET, environment_of, single_member
-from tests.forking import in_child
-from tests.programs import Program
+from tests.support.clusters import SECRET, environment_of, single_member
+from tests.support.forking import in_child
+from tests.support.programs import Program
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),

@@ -31,12 +31,12 @@ from coordlib.errors import ClusterClosed, LockLost, SessionExpired, StaleGrant
 from coordlib.operations.parallel import Stages, do_all
 from coordlib.operations.pool import WorkerPool
 from coordlib.testing.ports import free_endpoints
-from tests.clusters import SECRET, client_of
 from tests.contract.locks.test_lock_kinds import KINDS, Make
 from tests.contract.locks.test_locks import lose_session
-from tests.interruption import Signal, interrupted
-from tests.programs import until
-from tests.signals import WORKLOADS, Workloads
+from tests.faults.signals import WORKLOADS, Workloads
+from tests.support.clusters import SECRET, client_of
+from tests.support.interruption import Signal, interrupted
+from tests.support.programs import until
 from tests.unit.ids.test_threads import InterruptAt
 
 pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread")
@@ -339,7 +339,7 @@ def _is_acquiring_or_releasing(frame: FrameType) -> bool:
 def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(
     cluster: coordlib.Cluster, name: str
 ) -> None:
-    """At every 41st point of the workload. `python -m tests.signals` tries 100,000 random moments."""
+    """At every 41st point of the workload. `python -m tests.faults.signals` tries 100,000 random moments."""
     workloads, before = Workloads(cluster), sys.gettrace()
     with suppress(Signal):
         workloads.run(name)  # the first use imports modules and starts threads

@@ -23,9 +23,9 @@ import coordlib
 from coordlib.api.cluster.registrations import Registration
 from coordlib.databases import SQLite
 from coordlib.testing.ports import free_endpoints, free_port
-from tests.clusters import OTHER_SECRET, SECRET, single_member
 from tests.contract.locks.test_locks import wait_for_waiters
-from tests.programs import Background, in_threads, service_of, until
+from tests.support.clusters import OTHER_SECRET, SECRET, single_member
+from tests.support.programs import Background, in_threads, service_of, until
 
 
 def lonely(directory: Path) -> dict[str, Any]:

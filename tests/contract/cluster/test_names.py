@@ -8,7 +8,7 @@ from pathlib import Path
 import coordlib
 from coordlib.databases.sqlite import SQLite
 from coordlib.testing.ports import free_port
-from tests.clusters import SECRET
+from tests.support.clusters import SECRET
 
 
 class Name(str, enum.Enum):  # noqa: UP042  # unlike a StrEnum, it formats as "Name.A"

@@ -9,7 +9,7 @@ import pytest
 import coordlib
 import coordlib.types
 from coordlib.api import public
-from tests.clusters import SECRET
+from tests.support.clusters import SECRET
 
 PUBLIC = {
     name: getattr(module, name)

@@ -12,7 +12,7 @@ import coordlib
 from coordlib.eventual.replica import Replica
 from coordlib.machine import Limits
 from coordlib.monitoring.health import Survey
-from tests.programs import until
+from tests.support.programs import until
 
 SMALL = Limits(state_size_bytes_max=20_000, maps_max=3, counters_max=3, session_keys_max=3)
 

@@ -20,7 +20,7 @@ from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
 from coordlib.types import Aggregates
 from tests.contract.streams.test_aggregates import Account, Renamed
-from tests.programs import until
+from tests.support.programs import until
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from coordlib.machine.limits import Limits
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
-from tests.clusters import LOCAL_OWNER, client_of
-from tests.programs import Background, in_threads
+from tests.support.clusters import LOCAL_OWNER, client_of
+from tests.support.programs import Background, in_threads
 
 TINY = Layout(time_bits=41, sequence_bits=12, worker_bits=1, name="two workers")
 

@@ -13,7 +13,7 @@ import pytest
 import coordlib
 from coordlib.ids.layout import Layout
 from coordlib.testing import Simulation
-from tests.programs import in_threads
+from tests.support.programs import in_threads
 
 SLOW = Layout(time_bits=32, sequence_bits=0, worker_bits=8, unit_ms=1000, name="one a second")
 

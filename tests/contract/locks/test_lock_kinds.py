@@ -16,9 +16,9 @@ import pytest
 import coordlib
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
-from tests.clusters import LOCAL_OWNER, entries, node_of
 from tests.contract.locks.test_locks import lose_session, run_simulated, wait_for_waiters
-from tests.programs import Background, Program, until
+from tests.support.clusters import LOCAL_OWNER, entries, node_of
+from tests.support.programs import Background, Program, until
 
 Make = Callable[..., Any]
 KINDS: dict[str, Make] = {

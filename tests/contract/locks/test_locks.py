@@ -19,8 +19,8 @@ from coordlib.machine.sessions import Sessions
 from coordlib.node.loop import BaseDriver, monotonic_ms
 from coordlib.operations.request import Request
 from coordlib.testing import Simulation
-from tests.clusters import LOCAL_OWNER, client_of, member_of, node_of
-from tests.programs import Background, until
+from tests.support.clusters import LOCAL_OWNER, client_of, member_of, node_of
+from tests.support.programs import Background, until
 
 
 def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:

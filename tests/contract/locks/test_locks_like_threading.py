@@ -12,7 +12,7 @@ import pytest
 
 import coordlib
 import coordlib.types
-from tests.programs import NO_CPYTHON_TESTS
+from tests.support.programs import NO_CPYTHON_TESTS
 
 lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
 

@@ -11,7 +11,7 @@ import coordlib
 from coordlib.errors import CommitTimeout, LockTimeout, NoQuorum, UsageError
 from coordlib.testing import Simulation
 from tests.contract.locks.test_locks import run_simulated, wait_for_waiters
-from tests.programs import Background
+from tests.support.programs import Background
 
 
 def test_a_block_gets_the_grant_of_a_free_lock_and_none_for_a_busy_one(cluster: coordlib.Cluster) -> None:

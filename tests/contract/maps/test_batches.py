@@ -12,7 +12,7 @@ from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded, UsageError
 from coordlib.machine.transactions import TxStatus
 from coordlib.types import BatchResult, Revision
-from tests.clusters import entries
+from tests.support.clusters import entries
 
 
 def test_all_writes_of_a_batch_are_one_entry(cluster: coordlib.Cluster) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 import coordlib
 from coordlib.errors import LockLost, QuotaExceeded, TransactionConflict, UsageError
-from tests.programs import in_threads
+from tests.support.programs import in_threads
 
 
 def test_threads_count_together(cluster: coordlib.Cluster) -> None:

@@ -18,10 +18,10 @@ from coordlib import ABSENT
 from coordlib.errors import CommitTimeout, FatalError, ForkedError, KeyMissing, StartError, UsageError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.testing import Simulation
-from tests.clusters import client_of, single_member
 from tests.contract.locks.test_locks import run_simulated
-from tests.forking import in_child
-from tests.programs import until
+from tests.support.clusters import client_of, single_member
+from tests.support.forking import in_child
+from tests.support.programs import until
 
 
 @dataclass

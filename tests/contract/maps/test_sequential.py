@@ -13,9 +13,9 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.clusters import Trio, client_of
-from tests.forking import in_child
-from tests.programs import until
+from tests.support.clusters import Trio, client_of
+from tests.support.forking import in_child
+from tests.support.programs import until
 
 
 def test_reads_are_those_of_a_map(cluster: coordlib.Cluster) -> None:

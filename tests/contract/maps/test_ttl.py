@@ -9,7 +9,7 @@ import pytest
 
 import coordlib
 from coordlib import ABSENT, Put
-from tests.clusters import client_of
+from tests.support.clusters import client_of
 
 
 def test_a_key_with_a_ttl_ends(cluster: coordlib.Cluster) -> None:

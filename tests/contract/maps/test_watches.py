@@ -19,8 +19,8 @@ import coordlib.types
 from coordlib import ABSENT
 from coordlib.machine import Machine
 from coordlib.testing import Simulation
-from tests.interruption import Signal, interrupted
-from tests.programs import until
+from tests.support.interruption import Signal, interrupted
+from tests.support.programs import until
 
 
 def take(watch: coordlib.types.Watch[Any, Any], count: int) -> list[Any]:

@@ -11,7 +11,7 @@ import pytest
 import coordlib
 from coordlib.testing import Simulation
 from coordlib.types import Leader
-from tests.clusters import LOCAL_OWNER
+from tests.support.clusters import LOCAL_OWNER
 
 
 def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:

@@ -23,7 +23,7 @@ from coordlib.errors import (
 )
 from coordlib.testing import given, stored
 from coordlib.types import Aggregates
-from tests.programs import in_threads
+from tests.support.programs import in_threads
 
 
 class Overdrawn(Exception):

@@ -27,8 +27,8 @@ from coordlib.errors import (
     VersionConflict,
 )
 from coordlib.types import Appended
-from tests.clusters import Trio
-from tests.programs import in_threads
+from tests.support.clusters import Trio
+from tests.support.programs import in_threads
 
 
 @dataclass(frozen=True)

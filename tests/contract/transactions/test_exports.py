@@ -1,4 +1,4 @@
-"""Export a transaction with a request, and join it: what all protocols share. HTTP itself is in tests/unit/txn/test_http.py."""
+"""Export a transaction with a request, and join it: what all protocols share. HTTP itself is in tests/integration/web/test_http.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coordlib.txn.exports import Header, seal, unseal
 from coordlib.wire.cose import MACKey
 from tests.contract.locks.test_locks import run_simulated
 from tests.contract.transactions.test_transactions import Store
-from tests.programs import service_of, until
+from tests.support.programs import service_of, until
 
 LONG = 60.0
 

@@ -22,7 +22,7 @@ from coordlib.txn.branches import PreparedBranch
 from coordlib.txn.locks import unpin_request
 from tests.contract.locks.test_locks import run_simulated
 from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch
-from tests.programs import service_of, until
+from tests.support.programs import service_of, until
 
 Make = Callable[[coordlib.Cluster], Any]
 KINDS: dict[str, Make] = {

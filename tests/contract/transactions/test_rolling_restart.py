@@ -13,8 +13,8 @@ import pytest
 
 import coordlib
 from tests.contract.transactions.test_transactions import Store
-from tests.fleet import Fleet
-from tests.programs import service_of, until
+from tests.support.programs import service_of, until
+from tests.support.remote_members import Fleet
 
 STOPS = 2
 CALLERS = 12

@@ -17,7 +17,7 @@ import pytest
 import coordlib
 from coordlib.errors import TransactionAborted, UsageError
 from tests.contract.transactions.test_transactions import Store
-from tests.programs import until
+from tests.support.programs import until
 from tests.unit.ids.test_threads import InterruptAt
 
 

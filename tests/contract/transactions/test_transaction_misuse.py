@@ -29,7 +29,7 @@ from coordlib.errors import (
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
 from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch, in_another_thread
-from tests.programs import until
+from tests.support.programs import until
 
 T = TypeVar("T")
 

@@ -32,9 +32,9 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid, resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
-from tests.clusters import entries
-from tests.forking import in_child
-from tests.programs import service_of
+from tests.support.clusters import entries
+from tests.support.forking import in_child
+from tests.support.programs import service_of
 
 
 def time_ms(cluster: coordlib.Cluster) -> int:

@@ -10,7 +10,7 @@ MUTANTS = (
     Mutant(
         "slow-callee-is-taken-for-dead",
         "a sweep removes the listener of a living callee, which then calls the wrong hooks",
-        "tests/unit/txn/test_agent.py::test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource",
+        "tests/unit/api/test_transaction_agent.py::test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource",
         [
             Edit(
                 "coordlib.txn.recovery:sweep_gen",

@@ -29,11 +29,11 @@ from unittest.mock import patch
 
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
-from tests.checkers.history import HistoryWriter
 from tests.simulation.campaign.plan import Plan, Reduction, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
 from tests.simulation.campaign.shrink import shrink
 from tests.simulation.checks.marks import Marks
+from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["Outcome", "main", "run_seeds"]
 

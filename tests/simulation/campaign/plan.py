@@ -25,7 +25,7 @@ from coordlib.testing.simulation.fault_kinds import (
     draw_faults,
 )
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
-from tests.simulation.campaign.workload import Load, draw_load
+from tests.simulation.campaign.workloads import Load, draw_load
 
 __all__ = ["Plan", "Reduction", "draw_plan"]
 

@@ -32,8 +32,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, 
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
-from tests.checkers.history import HistoryWriter
-from tests.simulation.campaign import workload
+from tests.simulation.campaign import workloads as workload
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
 from tests.simulation.campaign.etcd_invariants import EtcdInvariants
 from tests.simulation.campaign.minority import FaultyMinority
@@ -41,12 +40,13 @@ from tests.simulation.campaign.operator import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
 from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
 from tests.simulation.campaign.shards import ShardedRun
-from tests.simulation.campaign.workload import Workload
+from tests.simulation.campaign.workloads import Workload
 from tests.simulation.checks import marks
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
 from tests.simulation.etcd import SimulatedEtcd
 from tests.simulation.locks import acquire_gen
+from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["MARKS", "Report", "simulate"]
 

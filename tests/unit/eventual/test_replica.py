@@ -17,8 +17,8 @@ from coordlib.eventual.replica import OPEN_MAPS_MAX, Replica, Watcher
 from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp
 from coordlib.wire.messages import GossipQuery
 from coordlib.wire.schema import decode_messages, encode_messages
-from tests.interruption import Signal, interrupted
-from tests.replicas import WALL_MS, new_replica
+from tests.support.interruption import Signal, interrupted
+from tests.support.replicas import WALL_MS, new_replica
 
 LWW = LastWriterWins()
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from coordlib.errors import ClusterClosed, IdOverflow, UsageError
 from coordlib.ids import DEFAULT, JS53, SONYFLAKE, TWITTER, IdBlock, Layout, Minter, NeedsWait, NeedsWindow
-from tests.unit.ids.support import MS, Clock
+from tests.support.harnesses.ids import MS, Clock
 
 TINY = Layout(time_bits=8, sequence_bits=2, worker_bits=2)
 TINY_BETWEEN = Layout(time_bits=8, sequence_bits=2, worker_bits=2, worker_is_lowest=False)

@@ -16,8 +16,8 @@ import pytest
 
 from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
 from coordlib.ids import DEFAULT, TWITTER, Layout, Minter, StandaloneIds, standalone
-from tests.forking import in_child
-from tests.unit.ids.support import MS, Clock, needs_fork, run_in_threads
+from tests.support.forking import in_child
+from tests.support.harnesses.ids import MS, Clock, needs_fork, run_in_threads
 
 both_modes = pytest.mark.parametrize("locked", [False, True], ids=["unlocked", "locked"])
 THREADS = 8

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from coordlib.errors import IdOverflow, UsageError
 from coordlib.ids import uuid7, uuid7_time
 from coordlib.ids.uuid7 import Source
-from tests.forking import in_child
-from tests.unit.ids.support import needs_fork, run_in_threads
+from tests.support.forking import in_child
+from tests.support.harnesses.ids import needs_fork, run_in_threads
 
 
 def counter(value: uuid.UUID) -> int:

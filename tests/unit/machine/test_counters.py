@@ -7,7 +7,7 @@ import pytest
 from coordlib.errors import QuotaExceeded, RemoteProtocolError
 from coordlib.machine.counters import Counters
 from coordlib.machine.transactions import Transactions, TxStatus
-from tests.unit.machine.driver import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import Driver, ready, restore, snapshot
 
 HITS = b"hits"
 MAX = (1 << 63) - 1

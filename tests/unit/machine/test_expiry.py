@@ -12,7 +12,7 @@ from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.machine.maps import ENDED_MAX, Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
-from tests.unit.machine.driver import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import Driver, ready, restore, snapshot
 
 M = b"m"
 FOREVER_MS = 1 << 40

@@ -40,7 +40,7 @@ from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.machine.transactions import LEAD_MS_MAX, Transactions, TxStatus
 from coordlib.node.process.restore import skip_ahead
 from coordlib.txn.gtid import BranchName, GtidMinter, join_gtid
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX, split_pag
 from coordlib.machine.maps import NAME_SEPARATOR, Maps
 from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
-from tests.unit.machine.driver import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import Driver, ready, restore, snapshot
 
 M = b"rates"
 

@@ -14,8 +14,8 @@ from coordlib.machine import Limits
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
-from tests.situations import Situations, run_model
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.situations import Situations, run_model
 
 NAME = b"orders"
 CL64 = (41, 12, 10, 1, 1, 1)  # units are milliseconds since the driver's zero, less one

@@ -21,8 +21,8 @@ from coordlib.machine.sessions import OVERLOAD_FACTOR, Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.quotas import REMEDIES, warnings_of
+from tests.support.harnesses.machine import Driver, ready
 from tests.unit.machine import test_history, test_ids, test_sessions, test_transactions
-from tests.unit.machine.driver import Driver, ready
 
 PAGE_ITEMS_MAX = Tuning().scan_items_max
 IDS = (41, 12, 10, 1, 0, 1)

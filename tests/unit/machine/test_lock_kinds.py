@@ -14,7 +14,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind
 from tests.simulation.checks.marks import Marks
 from tests.simulation.checks.model import LogModel
-from tests.unit.machine.driver import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import Driver, ready, restore, snapshot
 
 PLAIN = Locks.acquire.encode(b"a")
 READER, BOTH = Locks.claim.encode([b"a"], permits=SHARED), Locks.claim.encode([b"a", b"b"])

@@ -13,7 +13,7 @@ from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn, Ses
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from tests.unit.machine.driver import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import Driver, ready, restore, snapshot
 
 LOCK = b"invoice-42"
 ACQUIRE = Locks.acquire.encode(LOCK)

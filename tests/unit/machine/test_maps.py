@@ -11,7 +11,7 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import CURSOR_IDLE_MS_MAX
 from coordlib.machine.maps import Maps
-from tests.unit.machine.driver import Driver, ready
+from tests.support.harnesses.machine import Driver, ready
 
 M = b"rates"
 

@@ -8,7 +8,7 @@ from coordlib.errors import ConditionFailed, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.effects import MembersChanged
 from coordlib.machine.members import MEMBERS_MAX, MemberRegistry
-from tests.unit.machine.driver import Driver, ready
+from tests.support.harnesses.machine import Driver, ready
 
 DISK = bytes(range(16))
 

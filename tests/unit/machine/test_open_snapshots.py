@@ -19,7 +19,7 @@ from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
 
 TTL_MS = 10_000
 IDS = (41, 12, 1, 1, 1, 1)  # two workers

@@ -8,7 +8,7 @@ from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.machine import Limits
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
 
 
 def ready(limits: Limits | None = None) -> tuple[Driver, int, int]:

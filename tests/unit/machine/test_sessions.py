@@ -10,7 +10,7 @@ from coordlib.machine.effects import SessionEnded, SessionOpened
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import LiveSession, Sessions
-from tests.unit.machine.driver import Driver, ready
+from tests.support.harnesses.machine import Driver, ready
 
 PUT = Maps.put.encode(b"m", b"k", b"v")
 POP = Maps.pop.encode(b"m", b"k")

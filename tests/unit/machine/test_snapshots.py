@@ -25,7 +25,7 @@ from coordlib.machine.snapshots import PREAMBLE, SNAPSHOT_VERSION, Block, Unknow
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.table import Table
 from coordlib.machine.transactions import Transactions
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
 
 FIXTURES = Path(__file__).parent / "fixtures"
 

@@ -20,7 +20,7 @@ from coordlib.machine.streams import (
     Streams,
 )
 from coordlib.machine.transactions import Transactions, TxStatus
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
 
 ORDER = b"order-17"
 

@@ -17,7 +17,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import HEURISTICS_MAX, Transactions, TxStatus
-from tests.unit.machine.driver import Driver, restore, snapshot
+from tests.support.harnesses.machine import Driver, restore, snapshot
 
 NONE, COMMITTED, ABORTED, UNKNOWN = TxStatus
 LIFETIME_MS = Limits().tx_lifetime_ms

@@ -22,7 +22,7 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from coordlib.raft.rawnode import RawNode, Role
-from tests.unit.raft.harness import acknowledge, campaign, drain, elect, log_of, make_node
+from tests.support.harnesses.raft import acknowledge, campaign, drain, elect, log_of, make_node
 
 ABC = ("a", "b", "c")
 VOTERS = Configuration(ABC)

@@ -29,7 +29,7 @@ from coordlib.raft.messages import (
 )
 from coordlib.raft.progress import ProgressState
 from coordlib.raft.rawnode import RawNode, Role
-from tests.unit.raft.harness import acknowledge, drain, elect, encode_configuration, log_of, make_node
+from tests.support.harnesses.raft import acknowledge, drain, elect, encode_configuration, log_of, make_node
 
 ABC = ("a", "b", "c")
 

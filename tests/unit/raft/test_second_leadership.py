@@ -16,7 +16,7 @@ from coordlib.raft.messages import (
     VoteReply,
 )
 from coordlib.raft.progress import ProgressState
-from tests.unit.raft.harness import make_node
+from tests.support.harnesses.raft import make_node
 
 ABC = ("a", "b", "c")
 KINDS = {

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.raft.harness import drain, make_node
+from tests.support.harnesses.raft import drain, make_node
 
 BATCH_TICKS = 20
 HEDGE_TICKS = 4

@@ -13,8 +13,8 @@ from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.storage.records import SEGMENT_HEADER_SIZE, scan_segment, segment_header
 from coordlib.testing.disk import SimulatedFileSystem
-from tests.unit.storage.model import DIRECTORY, Driver, keep_unsynced, make_storage
-from tests.unit.storage.suite import make_entries, make_meta, write_snapshot
+from tests.support.conformance.storage import make_entries, make_meta, write_snapshot
+from tests.support.harnesses.storage import DIRECTORY, Driver, keep_unsynced, make_storage
 
 SEGMENT_1 = f"{DIRECTORY}/0000000000000001.log"
 SEGMENT_2 = f"{DIRECTORY}/0000000000000002.log"

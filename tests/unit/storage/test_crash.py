@@ -18,8 +18,8 @@ from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.storage.files import PosixFileSystem
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
-from tests.unit.storage.model import DIRECTORY, Driver, keep_unsynced, lose_unsynced, make_storage
-from tests.unit.storage.suite import make_entries, make_meta
+from tests.support.conformance.storage import make_entries, make_meta
+from tests.support.harnesses.storage import DIRECTORY, Driver, keep_unsynced, lose_unsynced, make_storage
 
 FATES = ("keep", "lose", "random", "random", "reverse")
 

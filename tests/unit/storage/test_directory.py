@@ -21,10 +21,10 @@ from coordlib.storage.base import DiskIdentity, Persist
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from tests.forking import fork_without_hooks, in_child
-from tests.programs import no_free_descriptors
-from tests.unit.storage.model import lose_unsynced, make_storage
-from tests.unit.storage.suite import make_entries, make_meta, write_snapshot
+from tests.support.conformance.storage import make_entries, make_meta, write_snapshot
+from tests.support.forking import fork_without_hooks, in_child
+from tests.support.harnesses.storage import lose_unsynced, make_storage
+from tests.support.programs import no_free_descriptors
 
 
 def make(directory: Path, **options: Any) -> SegmentStorage:

@@ -12,8 +12,8 @@ from coordlib.errors import CoordError, StorageCorrupt, StorageFailed
 from coordlib.storage.events import parse_events_name
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
-from tests.unit.storage.model import DIRECTORY, lose_unsynced, make_storage
-from tests.unit.storage.suite import make_event, make_meta, write_snapshot
+from tests.support.conformance.storage import make_event, make_meta, write_snapshot
+from tests.support.harnesses.storage import DIRECTORY, lose_unsynced, make_storage
 
 
 class Member:

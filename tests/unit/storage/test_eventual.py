@@ -14,8 +14,8 @@ import pytest
 from coordlib.errors import StorageCorrupt, StorageFailed
 from coordlib.storage.eventual import EventualFile
 from coordlib.testing.disk import SimulatedFileSystem
-from tests.forking import in_child
-from tests.unit.storage.model import lose_unsynced
+from tests.support.forking import in_child
+from tests.support.harnesses.storage import lose_unsynced
 
 
 def open_file(directory: Path) -> EventualFile:

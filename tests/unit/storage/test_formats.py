@@ -11,7 +11,7 @@ from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, S
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, Persist, RecoveredDisk, RecoveredGroup
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
-from tests.unit.storage.model import make_storage
+from tests.support.harnesses.storage import make_storage
 
 FIXTURES = Path(__file__).parent / "fixtures"
 

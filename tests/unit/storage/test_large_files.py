@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordlib.storage.files import LARGE_FILE_BYTES, PosixFileSystem
-from tests.programs import until
+from tests.support.programs import until
 
 
 @pytest.fixture

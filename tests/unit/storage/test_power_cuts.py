@@ -16,8 +16,8 @@ import pytest
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.testing.disk import PendingChange, SimulatedFileSystem
-from tests.unit.storage.model import Driver, lose_unsynced
-from tests.unit.storage.suite import make_entries
+from tests.support.conformance.storage import make_entries
+from tests.support.harnesses.storage import Driver, lose_unsynced
 from tests.unit.storage.test_crash import crashed_runs, script
 
 SECTOR = 512

@@ -8,7 +8,7 @@ from coordlib.errors import CoordError, TransactionAborted, TransactionOutcomeUn
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.transaction import CommitResult
-from tests.unit.txn.model import Choices, Crashed, World, explore
+from tests.support.harnesses.commit import Choices, Crashed, World, explore
 
 
 def commit(world: World) -> CommitResult | CoordError | None:

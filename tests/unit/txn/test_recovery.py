@@ -16,7 +16,7 @@ from coordlib.txn.participants import FinishResult, finished_branches
 from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
 from coordlib.txn.service import EXECUTION_MIN, RemoteParticipant, ServiceReply, Status
 from coordlib.txn.transaction import State
-from tests.unit.txn.model import Choices, ModelBranch, ModelResource, World
+from tests.support.harnesses.commit import Choices, ModelBranch, ModelResource, World
 
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(

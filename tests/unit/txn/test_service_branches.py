@@ -33,7 +33,7 @@ from coordlib.txn.service import (
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
 from coordlib.wire.messages import RequestKind
-from tests.unit.txn.model import Choices, Crashed, ModelBranch, World, explore
+from tests.support.harnesses.commit import Choices, Crashed, ModelBranch, World, explore
 
 
 class Shelf:

@@ -36,7 +36,7 @@ from coordlib.wire.faults import (
     WrongSecret,
 )
 from coordlib.wire.keys import ClusterKeys, generate_secret, hkdf
-from tests.unit.wire.ends import Accepting, Dialing, Received
+from tests.support.harnesses.handshake import Accepting, Dialing, Received
 
 fuzz = settings(max_examples=150)
 

@@ -29,9 +29,9 @@ from typing import Any, Final, TypeVar
 import coordlib
 import coordlib.types
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, NoQuorum, UsageError
-from tests.checkers.history import HistoryWriter
 from tests.faults.rig.workloads import base
 from tests.faults.rig.workloads.base import ERROR_PAUSE_SECONDS
+from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["GUARDED", "MAPS", "OWN", "REGISTERS", "UNIQUE", "VISITS", "Work"]
 

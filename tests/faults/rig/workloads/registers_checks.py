@@ -15,11 +15,11 @@ from coordlib.api.encoding.codec import decode_key, decode_value
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.node.process.restore import load_directory, open_directory
 from examples.demo.hosts import locked_directories
-from tests.checkers import check
-from tests.checkers.history import HistoryWriter, Operation, load
 from tests.faults.rig.fleet import CLUSTER, Fleet, LivenessError
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 from tests.faults.rig.workloads.registers import MAPS, OWN, UNIQUE
+from tests.support.linearizability import check
+from tests.support.linearizability.history import HistoryWriter, Operation, load
 
 __all__ = [
     "Contents",

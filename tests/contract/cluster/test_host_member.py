@@ -1,0 +1,807 @@
+"""The member of a host: its handles share it, start it, keep it running, replace it, and can do without it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib.node.process import host_supervisor
+from coordlib.system import monotonic_ms
+from coordlib.testing.ports import free_endpoints, free_port
+from tests.support.clusters import OTHER_SECRET, SECRET, Trio, environment_of, member_of
+from tests.support.forking import in_child
+from tests.support.programs import Program, has_ended, host_of, pause, until
+
+
+@pytest.fixture
+def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Of a member. At the end, no process runs it any more."""
+    directory = tmp_path / "d"
+    yield environment_of(directory)
+    if (
+        (directory / "lock").exists()
+        and (directory / "lock").read_text()
+        and (pid := host_of(directory)) != os.getpid()
+    ):
+        if not has_ended(pid):
+            os.kill(pid, signal.SIGTERM)  # do not wait for other applications
+        until(lambda: has_ended(pid))
+
+
+def address_of(environment: dict[str, str]) -> tuple[str, int]:
+    return "127.0.0.1", int(environment["COORDLIB_MEMBERS"].rpartition(":")[2])
+
+
+def add_second_member(environment: dict[str, str], directory: Path) -> dict[str, str]:
+    """Returns the environment of the other member."""
+    environment["COORDLIB_MEMBERS"] = ",".join(map("=".join, free_endpoints(["n1", "n2"]).items()))
+    return {**environment, "COORDLIB_NODE": "n2", "COORDLIB_DATA_DIR": str(directory)}
+
+
+def logged(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
+    return [record.getMessage() for record in caplog.records if getattr(record, "event", "") == event]
+
+
+HOLD = """
+with cluster.lock("theirs") as grant:
+    print(grant.token, flush=True)
+    time.sleep(60)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolation", ["process", "thread"])
+def test_grants_survive_the_death_of_the_process_that_started_the_member(
+    environment: dict[str, str], tmp_path: Path, isolation: str
+) -> None:
+    """Nobody loses a lock, and nobody gets one that is held. SIGTERM does not take the member from its applications."""
+    first = {**environment, "COORDLIB_ISOLATION": isolation}
+    with Program("cluster.start(); print(1, flush=True); time.sleep(60)", first) as host:
+        host.line()
+        with coordlib.Cluster.from_env(environment) as cluster, Program(HOLD, environment) as other:
+            token = int(other.line())
+            with cluster.lock("ours") as grant:
+                host.kill()
+                cluster.map("m").put("k", 1, guard=grant)
+                assert cluster.lock("ours").info().token == grant.token
+                assert cluster.lock("theirs").info().token == token
+            pid = host_of(tmp_path / "d")
+            assert pid not in (os.getpid(), host.process.pid, other.process.pid)
+            assert os.getsid(pid) != os.getsid(0)
+            os.kill(pid, signal.SIGTERM)  # from a service manager that stops all processes at once
+            other.kill(signal.SIGINT)
+            assert cluster.lock("theirs").acquire()
+            assert host_of(tmp_path / "d") == pid
+    until(lambda: has_ended(pid), seconds=4)
+
+
+def test_the_member_runs_from_the_first_handle_to_the_last(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    """`ps` shows what it is, and no secret. It has no session. When the last `close()` returns, its port is free."""
+    with coordlib.Cluster.from_env(environment) as first:
+        pid = host_of(tmp_path / "d")
+        command = Path(f"/proc/{pid}/cmdline").read_text()
+        assert f"member n1 of cluster shop in {tmp_path}/d" in command
+        assert SECRET not in command
+        assert first.stats()["sessions"] == 1
+        with coordlib.Cluster.from_env(environment) as second:
+            first.close()
+            second.map("m")["k"] = 1
+            assert host_of(tmp_path / "d") == pid
+    socket.create_server(address_of(environment)).close()
+    until(lambda: has_ended(pid))
+
+
+@pytest.mark.slow
+def test_the_member_ends_after_its_last_handle_was_killed(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    with Program(HOLD, environment) as program:
+        program.line()
+    until(lambda: has_ended(host_of(tmp_path / "d")))
+
+
+def test_the_log_of_the_member_reaches_one_application(
+    environment: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """With its fields, and from its first line on."""
+    make = partial(coordlib.Cluster.from_env, environment)
+    with caplog.at_level(logging.INFO, "coordlib"), make(), make() as cluster:
+        with socket.create_connection(address_of(environment)) as probe:
+            probe.sendall(b"GET / HTTP/1.1\r\n\r\n" * 10)
+        until(lambda: logged(caplog, "wire.refused-protocol"))
+        cluster.map("m")["k"] = 1
+    assert logged(caplog, "node.started") == ["n1: node started"]
+    assert len(logged(caplog, "wire.refused-protocol")) == 1
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+@pytest.mark.parametrize("calls_fork_hooks", [False, True])
+def test_a_killed_member_is_started_again(
+    environment: dict[str, str],
+    tmp_path: Path,
+    calls_fork_hooks: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """Its application keeps its locks. One of the handles logs it."""
+    if calls_fork_hooks:  # as gevent's `subprocess` does
+        popen = partial(subprocess.Popen, preexec_fn=lambda: None)
+        monkeypatch.setattr(
+            host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": popen})
+        )
+    with coordlib.Cluster.from_env(environment) as cluster, coordlib.Cluster.from_env(environment):
+        pid = host_of(tmp_path / "d")
+        with cluster.lock("a", timeout=5) as grant:
+            os.kill(pid, signal.SIGKILL)
+            cluster.map("m").put("k", 1, guard=grant)
+        assert host_of(tmp_path / "d") != pid
+        assert cluster.stats()["node"] == "n1"
+    assert len(logged(caplog, "member.failed")) == 1
+
+
+@pytest.mark.slow
+def test_a_handle_reports_the_end_of_a_member_that_a_killed_one_has_started(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Program(HOLD, environment) as program:
+        program.line()
+    with coordlib.Cluster.from_env(environment) as cluster:
+        os.kill(host_of(tmp_path / "d"), signal.SIGKILL)
+        cluster.map("m")["k"] = 1
+    assert len(logged(caplog, "member.failed")) == 1
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_fork_waits_until_the_members_process_is_started(
+    environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The child would inherit a pipe, and the node thread of its parent would wait for the end of the child."""
+    is_starting, really_run = threading.Event(), subprocess.Popen
+
+    def run(*arguments: Any, **options: Any) -> Any:
+        is_starting.set()
+        time.sleep(0.1)  # for the fork
+        result = really_run(*arguments, **options)
+        is_starting.clear()
+        return result
+
+    def check() -> None:
+        assert not is_starting.is_set()
+
+    monkeypatch.setattr(host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": run}))
+    cluster = coordlib.Cluster.from_env(environment)
+    cluster.start(wait=False)
+    assert is_starting.wait(10)
+    in_child(check)
+    cluster.start()
+    cluster.close()
+
+
+FORK = """
+import signal, threading
+is_importing = threading.Event()
+class Slow:
+    def find_spec(name, path, target=None):
+        if name == "coordlib.monitoring.metrics":
+            is_importing.set()
+            time.sleep(0.2)
+sys.meta_path.insert(0, Slow)
+threading.Thread(target=cluster.metrics).start()
+is_importing.wait()
+if not os.fork():
+    signal.alarm(5)
+    cluster.metrics()
+    os._exit(0)
+print(os.wait()[1])
+"""
+
+
+def test_a_fork_waits_for_a_deferred_import_in_another_thread(environment: dict[str, str]) -> None:
+    """The child waited for ever for the end of the import, and kept its locks."""
+    with Program(FORK, environment) as program:
+        assert program.line() == "0"
+
+
+def test_a_removed_lock_does_no_harm_to_the_log_of_a_running_member(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    """The next process would take a write of the member for a torn one, and erase it. The port keeps it out."""
+    with coordlib.Cluster.from_env(environment) as cluster:
+        pid = host_of(tmp_path / "d")
+        pause(pid)  # so that it does not notice
+        try:
+            (tmp_path / "d" / "lock").unlink()
+            unfinished = tmp_path / "d" / "0000000000000003.log.tmp"  # opening the log removes it
+            unfinished.touch()
+            with pytest.raises(coordlib.StartError, match="taken"):
+                coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "2"}).start()
+            assert unfinished.exists()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        cluster.map("m")["k"] = 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_left_empty", [False, True], ids=["removed", "emptied"])
+def test_an_automatic_restart_forms_no_cluster(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture, is_left_empty: bool
+) -> None:
+    """The new cluster would give the same fencing tokens again. Only a new handle may form one."""
+    with coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.5"}) as cluster:
+        pid = host_of(tmp_path / "d")
+        (tmp_path / "d").rename(tmp_path / "old")
+        if is_left_empty:
+            (tmp_path / "d").mkdir(0o700)
+        os.kill(pid, signal.SIGKILL)
+        until(lambda: logged(caplog, "member.final"))
+        with pytest.raises(coordlib.NoQuorum, match="has lost its data"):
+            cluster.map("m")["k"] = 1
+        with pytest.raises(coordlib.StartError, match="has lost its data"):  # a new worker
+            coordlib.Cluster.from_env({**environment, "COORDLIB_START_TIMEOUT": "1"}).start()
+        assert not (tmp_path / "d" / "identity").exists()
+        assert len(logged(caplog, "member.final")) == 2  # one for each
+        assert not cluster._node.is_alive()
+        cluster.close(timeout=0)
+    with pytest.raises(
+        coordlib.StartError, match="has lost its data"
+    ):  # its watches and ids are the old cluster's
+        cluster.start()
+    with coordlib.Cluster.from_env(environment) as cluster:
+        cluster.map("m")["k"] = 1
+
+
+@pytest.mark.slow
+def test_corruption_is_reported_once_and_not_retried(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    environment["COORDLIB_REQUEST_TIMEOUT"] = "1"
+    make = partial(coordlib.Cluster.from_env, environment)
+    with make() as cluster, make() as other:
+        # A handle that has not yet seen the member counts as new, and logs the problem for itself.
+        until(lambda: other._node.driver.supervisor.has_run)  # type: ignore[attr-defined]
+        identity = tmp_path / "d" / "identity"
+        identity.write_bytes(bytes(identity.stat().st_size))
+        os.kill(host_of(tmp_path / "d"), signal.SIGKILL)
+        until(lambda: logged(caplog, "member.final"))
+        last = host_of(tmp_path / "d")
+        with pytest.raises(coordlib.NoQuorum, match="identity"):
+            cluster.map("m")["k"] = 1
+        assert "identity" in other.stats()["problems"][0]
+        assert (len(logged(caplog, "member.final")), host_of(tmp_path / "d")) == (1, last)
+        for handle in (cluster, other):
+            handle.close(timeout=0)
+
+
+@pytest.mark.slow
+def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
+    make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Meanwhile its application works on, and keeps its lock."""
+    trio = make_trio(isolation="process")
+    cluster, directory = trio.nodes["n1"], trio.directory / "n1"
+    pid = host_of(directory)
+    with cluster.lock("a") as grant:
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, 0))  # every write fails
+        for number in range(10):
+            cluster.map("m").put("k", number, guard=grant)
+        until(lambda: has_ended(pid) and cluster.stats()["is_current"])
+    assert any("disk" in text for text in logged(caplog, "member.failed"))
+
+
+def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The log still has room, so the member goes on."""
+    with coordlib.Cluster.from_env(environment) as cluster:
+        resource.prlimit(host_of(tmp_path / "d"), resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+        images = cluster.map("images", consistency="eventual")
+        images.update(dict.fromkeys(range(6), bytes(200_000)))
+        until(lambda: logged(caplog, "eventual.not-saved"))
+        with pytest.raises(coordlib.CommitTimeout, match="not on a disk yet"):
+            images.flush(timeout=0.1)
+        cluster.map("m")["k"] = 1
+
+
+def test_a_member_on_a_thread_stays_down_after_a_failed_write(
+    trio: Trio, caplog: pytest.LogCaptureFixture
+) -> None:
+    """This process cannot trust what it reads from the directory. Its application goes on."""
+    cluster = trio.nodes["n1"]
+
+    def fail(*_: object) -> None:
+        raise coordlib.errors.StorageFailed("the disk is gone")
+
+    member_of(cluster)._ask_later(fail)
+    until(lambda: logged(caplog, "member.final"))
+    cluster.map("m")["k"] = 1
+    assert "restart this process" in cluster.stats()["problems"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("whose", ["leader", "follower"])
+def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., Trio], whose: str) -> None:
+    """As it does when its disk hangs. A new worker starts, too."""
+    trio = make_trio(isolation="process")
+    name = next(name for name in trio.nodes if (name == trio.leader) == (whose == "leader"))
+    cluster, pid = trio.nodes[name], host_of(trio.directory / name)
+    flags = cluster.map("flags", consistency="sequential")
+    flags["a"] = 0
+    with cluster.lock("a") as grant:
+        pause(pid)
+        try:
+            flags.put("a", 1, guard=grant)
+            assert flags["a"] == 1
+            with trio.make(name) as worker:
+                assert worker.map("flags")["a"] == 1
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_a_log_handler_that_hangs_delays_no_callback(make_trio: Callable[..., Trio]) -> None:
+    """The application's log file may be on the disk that hangs."""
+    trio = make_trio(election_timeout=(0.3, 0.6))
+    is_over, is_lost = threading.Event(), threading.Event()
+    handler = logging.Handler()
+    handler.handle = lambda record: is_over.wait()  # type: ignore[method-assign]
+    with trio.connect(session_ttl=4) as client:
+        client.lock("a", on_lost=lambda _: is_lost.set()).acquire()
+        logging.getLogger("coordlib").addHandler(handler)
+        try:
+            assert not is_lost.is_set()
+            trio.close()
+            assert is_lost.wait(30)
+        finally:
+            is_over.set()
+            logging.getLogger("coordlib").removeHandler(handler)
+
+
+def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[str, str]) -> None:
+    """A worker that is only stopped keeps its lock. The member forgets a client that has ended."""
+    environment["COORDLIB_SESSION_TTL"] = "600"
+    with coordlib.Cluster.from_env(environment) as cluster, Program(HOLD, environment) as worker:
+        worker.line()
+        pause(worker.process.pid)
+        assert not cluster.lock("theirs").acquire(timeout=0.3)
+        worker.process.kill()  # nobody has collected its exit status yet
+        assert cluster.lock("theirs").acquire(timeout=20)
+        until(lambda: cluster.stats()["clients"] == 1)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"COORDLIB_PRIORITY": "7"}, {"COORDLIB_SECRET": f"{OTHER_SECRET},{SECRET}"}, "code"],
+    ids=["setting", "secret", "code"],
+)
+def test_a_newer_handle_replaces_the_member(
+    environment: dict[str, str],
+    tmp_path: Path,
+    change: dict[str, str] | str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """As at a reload. Old handles keep their locks, and get their member back if the new ones leave."""
+    with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
+        first = host_of(tmp_path / "d")
+        if isinstance(change, str):
+            monkeypatch.setattr("coordlib.node.process.directory._code_digest", lambda: "newer")
+        with coordlib.Cluster.from_env(environment | ({} if isinstance(change, str) else change)):
+            second = host_of(tmp_path / "d")
+            assert second != first
+            old.map("m").put("k", 1, guard=grant)
+            assert host_of(tmp_path / "d") == second
+        until(lambda: has_ended(second))
+        old.map("m").put("k", 2, guard=grant)
+    assert len(logged(caplog, "member.replaced")) == 2
+    assert not logged(caplog, "member.failed")
+
+
+def test_a_newer_handle_whose_member_cannot_start_leaves_the_old_one_running(
+    environment: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """It stays attached, because it has not waited for its start."""
+    with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
+        wrong = {**environment, "COORDLIB_BIND": "tcp://203.0.113.1:7400"}
+        with closing(coordlib.Cluster.from_env(wrong)) as new:
+            new.start(wait=False)
+            until(lambda: logged(caplog, "member.failed"))
+            old.map("m").put("k", 1, guard=grant)
+
+
+def test_a_handle_of_another_user_makes_no_files(
+    environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As root's shell. It uses a member that runs, and starts none."""
+    other_user = os.geteuid() + 1
+    with coordlib.Cluster.from_env(environment):
+        names = set(os.listdir(tmp_path / "d"))
+        monkeypatch.setattr(os, "geteuid", lambda: other_user)
+        with coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"}) as guest:
+            guest.map("m")["k"] = 1
+            assert set(os.listdir(tmp_path / "d")) == names
+    with pytest.raises(coordlib.StartError, match="belongs to the user"):
+        guest.start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("with_address", "is_shell_first"),
+    [({"service"}, False), ({"service"}, True), (set(), False), ({"service", "shell"}, False)],
+    ids=["plain", "shell first", "behind NAT", "same host name"],
+)
+def test_a_one_off_container_runs_the_member_only_while_the_service_is_down(
+    environment: dict[str, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    with_address: set[str],
+    is_shell_first: bool,
+) -> None:
+    def start(container: str, network: str) -> coordlib.Cluster:
+        monkeypatch.setattr("coordlib.system.identify_network", lambda: network)
+        monkeypatch.setattr("coordlib.system.is_own_host", lambda _: container in with_address)
+        return stack.enter_context(coordlib.Cluster.from_env(environment))
+
+    def running() -> object:
+        return json.loads((tmp_path / "d" / "member.json").read_text())["version"]["digests"]["network"]
+
+    with ExitStack() as stack:
+        if not is_shell_first:
+            service = start("service", "first deployment")
+            before = running()
+        shell = start("shell", "one-off")
+        if not is_shell_first:
+            assert running() == before
+            service.close()
+        shell.map("m")["k"] = 1
+        stand_in = running()
+        start("service", "second deployment").map("m")["k"] = 2
+        assert running() != stand_in
+
+
+GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import coordlib
+with coordlib.Cluster.from_env() as cluster, cluster.lock("a"):
+    assert cluster._node.driver.supervisor.settled.is_set()
+"""
+
+
+def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], tmp_path: Path) -> None:
+    """Its pipes wait, also if they are told not to."""
+    subprocess.run([sys.executable, "-c", GEVENT], env=os.environ | environment, check=True)
+    assert not list((tmp_path / "d").glob("attached-*"))
+
+
+JOURNAL = """
+from tests.contract.cluster.test_host_member import Shelf, until
+cluster.participant("shelf")(Shelf("shelf"))
+cluster.host_services()
+if os.fork():
+    sys.exit()
+cluster.host_services()
+def answers():
+    try:
+        return cluster.service("shelf").name() and os.getppid() != parent
+    except coordlib.CoordError:
+        return False
+until(answers)
+print("the child serves", flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
+    """It has inherited SQLite's notes of the parent's locks."""
+    with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
+        assert program.line() == "the child serves"
+        assert program.line() == ""
+
+
+def test_a_start_in_the_background_is_tried_again(
+    environment: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Also while the application makes no call."""
+    with closing(coordlib.Cluster.from_env(environment)) as cluster:
+        with socket.create_server(address_of(environment)):
+            cluster.start(wait=False)
+            driver = cluster._node.driver
+            until(lambda: logged(caplog, "member.failed"))
+        until(lambda: driver.view.session_id)
+
+
+def test_an_older_handle_reports_that_it_differs(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """For example, a worker that an old master process has forked. Settings of its own client are no difference."""
+    old = coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"})
+    until(partial(lambda made_ms: monotonic_ms() > made_ms, monotonic_ms()))
+    with coordlib.Cluster.from_env(environment):
+        pid = host_of(tmp_path / "d")
+        with old, coordlib.Cluster.from_env({**environment, "COORDLIB_SESSION_TTL": "5"}):
+            assert host_of(tmp_path / "d") == pid
+    (text,) = logged(caplog, "member.differs")
+    assert "priority" in text
+
+
+def test_serve_takes_the_member_over_and_keeps_it(
+    environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    serve = "from coordlib.cli import main; main(['serve'])"
+    with coordlib.Cluster.from_env(environment) as cluster, Program(serve, environment) as server:
+        assert "serves cluster" in server.line()
+        with coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"}):
+            assert host_of(tmp_path / "d") == server.process.pid
+        assert "coordlib serve" in logged(caplog, "member.differs")[0]
+        server.kill(signal.SIGTERM)
+        cluster.map("m")["k"] = 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "code",
+    ["sys.path.remove(''); open('json.py', 'w').write('raise SystemExit')", "os.rmdir(os.getcwd())"],
+    ids=["modules", "removed"],
+)
+def test_the_working_directory_does_no_harm_to_the_members_process(
+    environment: dict[str, str], tmp_path: Path, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may hold modules that the application does not import, or have been removed with an old release."""
+    (tmp_path / "release").mkdir()
+    monkeypatch.chdir(tmp_path / "release")
+    with Program(f"{code}; cluster.start(); print('started')", environment) as program:
+        assert program.line() == "started"
+
+
+@pytest.mark.slow
+def test_an_application_that_was_killed_while_it_waited_starts_again(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    """Its member still waits for a quorum, in a process of its own."""
+    other = add_second_member(environment, tmp_path / "n2")
+    with Program("cluster.start()", environment) as program:
+        until((tmp_path / "d" / "socket").exists)
+        program.kill()
+    second = coordlib.Cluster.from_env({**other, "COORDLIB_ISOLATION": "thread"})
+    second.start(wait=False)
+    with coordlib.Cluster.from_env(environment) as cluster:
+        cluster.map("m")["k"] = 1
+    second.close()
+
+
+CHILD = """
+from multiprocessing import get_context
+child = get_context("fork").Process(target=lambda: cluster.lock("a").acquire())
+child.start()
+child.join()
+"""
+
+
+@pytest.mark.parametrize("code", ["cluster.lock('a').acquire()", CHILD], ids=["program", "child"])
+def test_locks_are_given_back_when_a_process_ends(environment: dict[str, str], code: str) -> None:
+    """It need not close its handle."""
+    with coordlib.Cluster.from_env(environment) as cluster:
+        with Program(code, environment) as program:
+            assert program.process.wait(20) == 0
+        assert not cluster.lock("a").locked()
+
+
+IMPORTS = """
+import threading
+from coordlib.databases import SQLite
+imported = []
+def audit(event, arguments):
+    if event == "import" and threading.current_thread().name.startswith("coordlib-"):
+        imported.append(arguments[0])
+sys.addaudithook(audit)
+database = cluster.resource(SQLite("shop", os.environ["COORDLIB_DATA_DIR"] + ".db"))
+@cluster.participant("names")
+class Names:
+    def upper(self, text):
+        with cluster.transaction():
+            return text.upper()
+is_called, is_lost = threading.Event(), threading.Event()
+cluster.host_services(wait=False)
+cluster.map("m").watch(on_change=lambda change: is_called.set())
+cluster.host_services()
+with cluster.transaction():
+    cluster.map("m")["k"] = cluster.service("names").upper("a")
+cluster.lock("a", ttl=0.1, on_lost=lambda grant: is_lost.set()).acquire()
+cluster.map("e", consistency="eventual")["k"] = cluster.ids().mint()
+assert is_called.wait(10) and is_lost.wait(10)
+cluster.close()
+print(imported)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolation", ["process", "thread"])
+def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], isolation: str) -> None:
+    """A server that forks its workers meanwhile would leave them with half a module."""
+    environment["COORDLIB_MEMBERS"] = environment["COORDLIB_MEMBERS"].replace("127.0.0.1", "localhost")
+    with Program(IMPORTS, {**environment, "COORDLIB_ISOLATION": isolation}) as program:
+        assert program.line() == "[]"
+
+
+FORKED = """
+import queue
+from tests.support.programs import service_of
+from coordlib.api.transactions import services
+services.HOST_WAIT_SHARE = 0
+changes = queue.SimpleQueue()
+cluster.participant("who")(service_of(pid=os.getpid))
+cluster.host_services()
+for kind in ("linearizable", "eventual"):
+    cluster.map(kind, consistency=kind).watch(on_change=lambda change: changes.put(change.value))
+reader, writer = os.pipe()
+if not os.fork():
+    os.read(reader, 1)
+    cluster.map("eventual", consistency="eventual")["k"] = "later"
+    print(sorted(changes.get(timeout=10) for _ in range(2)), flush=True)
+    cluster.start()
+    try:
+        print(cluster.service("who").pid(), flush=True)
+    except coordlib.ServiceUnreachable:
+        print("nobody serves", flush=True)
+    cluster.host_services()
+    print(cluster.service("who").pid() == os.getpid(), flush=True)
+    cluster.close()
+    os._exit(0)
+cluster.map("linearizable")["k"] = "before its first use"
+cluster.close()
+os.write(writer, b"x")
+os.wait()
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_child_inherits_watches_but_not_hosting(environment: dict[str, str]) -> None:
+    """Its watches go on from the revision of its parent."""
+    with Program(FORKED, environment) as program:
+        lines = [program.line() for _ in range(3)]
+        assert lines == ["['before its first use', 'later']", "nobody serves", "True"]
+
+
+def test_a_new_runtime_knows_the_members_that_the_last_one_has_learnt(trio: Trio) -> None:
+    """The only member in its settings is gone by then."""
+    with coordlib.connect(trio.members["n1"], cluster="trio", secret=SECRET) as client:
+        until(lambda: len(client.stats()["connected"]) == 3)
+    trio.nodes.pop("n1").close()
+    with client:
+        client.map("m")["k"] = 1
+
+
+class Shelf:
+    """A service with a journal."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def name(self) -> str:
+        return self._name
+
+    def prepare(self, transaction: object) -> bytes:
+        return b""
+
+    def restore(self, reserved: bytes) -> None: ...
+    def commit(self, reserved: bytes) -> None: ...
+    def abort(self, reserved: bytes) -> None: ...
+
+
+@pytest.mark.slow
+def test_another_process_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
+    """All have the same journal, so one of them hosts the service."""
+    first, second = coordlib.Cluster.from_env(environment), coordlib.Cluster.from_env(environment)
+    for name, cluster in (("first", first), ("second", second)):
+        cluster.participant("shelf")(Shelf(name))
+        cluster.host_services()
+    assert second.service("shelf").name() == "first"
+    first.close()
+
+    def asked() -> str:
+        with suppress(coordlib.ServiceUnreachable):
+            return str(second.service("shelf").name())
+        return ""
+
+    until(lambda: asked() == "second")
+    second.close()
+
+
+def test_a_path_may_be_longer_than_the_system_allows_for_sockets(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    environment["COORDLIB_DATA_DIR"] = str(tmp_path / ("x" * 120))
+    with coordlib.Cluster.from_env(environment) as host, coordlib.Cluster.from_env(environment) as guest:
+        host.map("m")["k"] = 1
+        assert guest.map("m")["k"] == 1
+        assert guest.stats()["client"]["is_client"]
+
+
+def test_a_server_that_embeds_python_does_not_run_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under uWSGI, `sys.executable` is uwsgi."""
+    for name in ("executable", "_base_executable"):
+        monkeypatch.setattr(sys, name, "/bin/true")
+    assert subprocess.run([host_supervisor._interpreter(), "-c", "exit(7)"], check=False).returncode == 7
+
+
+def test_other_settings_than_the_hosts_are_refused(environment: dict[str, str]) -> None:
+    """The error says which differs."""
+    port = free_port()
+    with coordlib.Cluster.from_env(environment):
+        for changes, words in (
+            ({"COORDLIB_CLUSTER": "other"}, "shop"),
+            ({"COORDLIB_NODE": "n9", "COORDLIB_MEMBERS": f"n9=tcp://127.0.0.1:{port}"}, "n1"),
+            ({"COORDLIB_SECRET": OTHER_SECRET, "COORDLIB_START_TIMEOUT": "1"}, "SECRET"),
+        ):
+            with pytest.raises(coordlib.StartError, match=words):
+                coordlib.Cluster.from_env({**environment, **changes}).start()
+
+
+@pytest.mark.slow
+def test_the_secret_can_be_changed_one_process_after_the_other(environment: dict[str, str]) -> None:
+    """Those with the old one, and those with both, share the member."""
+    both = {**environment, "COORDLIB_SECRET": f"{OTHER_SECRET},{SECRET}"}
+    for first, second in ((both, environment), (environment, both)):
+        with coordlib.Cluster.from_env(first), coordlib.Cluster.from_env(second) as cluster:
+            cluster.map("m")["k"] = 1
+
+
+def test_a_cluster_may_be_away_when_an_application_starts(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    """`start(wait=False)` returns at once. A use fails clearly after its timeout. When the others come, all is well."""
+    other = add_second_member(environment, tmp_path / "n2")
+    cluster = coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.3"})
+    cluster.start(wait=False)
+    try:
+        assert not cluster.is_ready()
+        with pytest.raises(coordlib.NoQuorum, match="n2"):
+            cluster.map("m")["k"] = 1
+        with coordlib.Cluster.from_env(other):
+            until(cluster.is_ready)
+            assert cluster.lock("a").acquire(timeout=60)  # a write would have only the short request timeout
+    finally:
+        cluster.close()
+    assert not cluster.is_ready()
+
+
+@pytest.mark.slow
+def test_cluster_objects_that_pile_up_are_reported_and_closed_ones_are_not(
+    environment: dict[str, str],
+) -> None:
+    program = """
+import asyncio, logging, sys, coordlib
+logging.basicConfig(stream=sys.stdout)
+async def leak():
+    await coordlib.connect_async().counter("requests").add()
+with coordlib.Cluster.from_env():
+    for _ in range(16):
+        with coordlib.connect():
+            pass
+    print("all were closed")
+    for _ in range(9):
+        coordlib.connect().counter("requests").add()
+        asyncio.run(leak())
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], env=os.environ | environment, text=True)
+    before, after = output.split("all were closed")
+    assert (before.count("objects are open"), after.count("objects are open")) == (0, 1)

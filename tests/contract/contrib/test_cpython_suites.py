@@ -1,0 +1,61 @@
+"""CPython's own tests of barriers and mappings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count
+from typing import Any
+
+import pytest
+
+import coordlib
+from tests.support.programs import NO_CPYTHON_TESTS
+
+lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
+mapping_tests = pytest.importorskip("test.mapping_tests", reason=NO_CPYTHON_TESTS)
+BarrierSuite: Any = lock_tests.BarrierTests
+MappingSuite: Any = mapping_tests.TestMappingProtocol
+
+
+@pytest.fixture
+def cluster() -> Iterator[coordlib.Cluster]:
+    """Not the matrix: these tests are for threads, and some allow an operation only a few milliseconds."""
+    with coordlib.local() as cluster:
+        yield cluster
+
+
+class TestBarrier(BarrierSuite):  # type: ignore[misc]
+    test_repr = None  # a repr does not ask the cluster
+
+    @pytest.fixture(autouse=True)
+    def _use(self, cluster: coordlib.Cluster) -> None:
+        names = map(str, count())
+        self.barriertype = lambda *args, **kwargs: cluster.barrier(next(names), *args, **kwargs)
+
+
+class TestMap(MappingSuite):  # type: ignore[misc]
+    consistency: Any = "linearizable"
+    test_copy = test_fromkeys = None  # methods of dict, not of MutableMapping: a new map needs a name
+    # The longer forms of these two call `copy()`, and change a stored list in place.
+    test_popitem = mapping_tests.BasicTestMappingProtocol.test_popitem
+    test_setdefault = mapping_tests.BasicTestMappingProtocol.test_setdefault
+
+    @pytest.fixture(autouse=True)
+    def _use(self, cluster: coordlib.Cluster) -> None:
+        self.cluster, self.names = cluster, map(str, count())
+
+    def type2test(self, **items: Any) -> Any:
+        made = self.cluster.map(next(self.names), consistency=self.consistency)
+        made.update(items)
+        return made
+
+
+class TestSequentialMap(TestMap):
+    consistency = "sequential"
+
+
+class TestEventualMap(TestMap):
+    consistency = "eventual"
+
+
+del BarrierSuite, MappingSuite  # pytest would run them

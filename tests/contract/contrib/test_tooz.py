@@ -1,0 +1,49 @@
+"""tooz's own tests, against a real member."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from tooz import coordination
+from tooz.tests import test_coordination, test_partitioner
+
+from tests.integration.cli.conftest import Members, start_members
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def solo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
+    members = start_members(["solo"], tmp_path_factory.mktemp("tooz"))
+    yield members
+    members.close()
+
+
+@pytest.fixture(autouse=True)
+def _coordinators(solo: Members, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Tell the tests where the cluster is, and stop the coordinators that they leave running."""
+    made: list[coordination.CoordinationDriver] = []
+    make = coordination.get_coordinator
+
+    def remember(*args: Any) -> coordination.CoordinationDriver:
+        made.append(make(*args))
+        return made[-1]
+
+    monkeypatch.setattr(coordination, "get_coordinator", remember)
+    monkeypatch.setenv("TOOZ_TEST_URL", solo.endpoints["solo"].replace("tcp:", "coordlib:") + "/shop")
+    monkeypatch.setenv("COORDLIB_SECRET", solo.secret)
+    yield
+    for coordinator in made:
+        if coordinator.is_started:
+            coordinator.stop()
+
+
+class TestAPI(test_coordination.TestAPI):
+    # These would skip themselves: three need calls of `heartbeat()`, and one is for three other drivers.
+    test_heartbeat = test_heartbeat_loop = test_timeout = test_watch_join_group_disappear = None  # type: ignore[assignment]
+
+
+class TestPartitioner(test_partitioner.TestPartitioner):
+    pass

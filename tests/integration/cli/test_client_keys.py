@@ -1,0 +1,191 @@
+"""What applications and commands can do with a client key or a read-only key, on real members."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+import coordlib
+from coordlib import PermissionDenied
+from coordlib.node.loop import wall_ms
+from coordlib.node.member.driver import MemberDriver
+from tests.integration.cli.conftest import CommandLine, Members
+from tests.support.programs import until
+
+
+def test_a_client_key_runs_an_application_but_not_the_cluster(
+    three: Members, cli: CommandLine, tmp_path: Path
+) -> None:
+    cli.use(three)
+    with coordlib.connect(secret=cli("keys client orders")) as client:
+        with client.lock("x"), client.transaction():
+            client.map("m")["k"] = 1
+            client.counter("c").add()
+        eventual = client.map("e", consistency="eventual")
+        eventual["k"] = 2
+        eventual.flush()
+        assert three.clusters["a"].map("m")["k"] == 1
+        forbidden: list[Callable[[], object]] = [
+            lambda: client.backup(tmp_path / "backup"),
+            client.transfer_leadership,
+            lambda: client.members.remove("c"),
+        ]
+        for attempt in forbidden:
+            with pytest.raises(PermissionDenied, match="the client key 'orders' does not allow"):
+                attempt()
+    assert not (tmp_path / "backup").exists()
+
+
+def test_a_read_only_key_reads_and_watches_without_a_session(
+    three: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
+) -> None:
+    cli.use(three)
+    writer = three.clusters["a"]
+    writer.map("m")["k"] = 1
+    writer.map("e", consistency="eventual")["k"] = 1
+    writer.stream("s").append(("Created", {"n": 1}))
+    with coordlib.connect(secret=cli("keys client dashboard --read-only")) as reader:
+        assert reader.is_ready()
+        assert list(reader.metrics().collect())
+        view = reader._node.driver.view
+        first_promise_ms = view.valid_until_ms
+        until(lambda: view.valid_until_ms > first_promise_ms)  # its keep-alives are answered
+        assert reader.map("m")["k"] == reader.map("m", consistency="sequential")["k"] == 1
+        assert len(list(reader.stream("s").read())) == 1
+        with reader.transaction():
+            assert reader.map("m")["k"] == 1
+        with reader.map("m").watch() as watch:
+            writer.map("m")["k"] = 2
+            assert next(watch).value == 2
+        eventual = reader.map("e", consistency="eventual")
+        until(lambda: eventual.get("k") == 1)
+        writer.map("e", consistency="eventual")["k"] = 2
+        until(lambda: eventual["k"] == 2)
+        assert "refused a client" not in caplog.text
+
+        with (
+            pytest.raises(PermissionDenied, match="'dashboard' does not allow"),
+            reader.transaction(),
+        ):
+            reader.map("m")["k"] = 3
+
+        def export() -> None:
+            with reader.transaction():
+                reader.export_transaction("Reserve")
+
+        forbidden: list[Callable[[], object]] = [
+            lambda: reader.map("m").update(k=3),
+            lambda: eventual.update(k=3),
+            lambda: eventual.pop("k"),
+            reader.counter("c").add,
+            reader.lock("x").acquire,
+            lambda: reader.stream("s").append(("Created", {})),
+            lambda: reader.ids("i").next(),
+            export,
+            lambda: reader.join_transaction("header", "Reserve"),
+        ]
+        for attempt in forbidden:
+            with pytest.raises(PermissionDenied, match="the read-only key 'dashboard' does not allow"):
+                attempt()
+        assert reader.map("m")["k"] == eventual["k"] == 2
+        assert three.clusters["b"].stats()["sessions"] == 3
+    assert "refused a client: the read-only key 'dashboard'" in caplog.text
+
+
+def test_a_read_only_client_does_not_pass_eventual_maps_on_to_its_next_member(
+    three: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
+) -> None:
+    cli.use(three)
+    written = three.clusters["a"].map("e", consistency="eventual")
+    with coordlib.connect(secret=cli("keys client dashboard --read-only")) as reader:
+        eventual = reader.map("e", consistency="eventual")
+        driver: Any = reader._node.driver
+        for number, name in enumerate("abc"):
+            driver._kernel.gossip.preferred = name
+            written["k"] = number
+            until(lambda: eventual.get("k") == number and driver._kernel.gossip._member == name)  # noqa: B023
+    assert "refused a client" not in caplog.text
+
+
+def test_holders_of_different_keys_and_of_the_secret_share_a_transaction(
+    solo: Members, cli: CommandLine
+) -> None:
+    cli.use(solo)
+    with (
+        coordlib.connect(secret=cli("keys client orders")) as orders,
+        coordlib.connect(secret=cli("keys client stock --expires 1h")) as stock,
+    ):
+        for caller, callee in (
+            (orders, stock),
+            (orders, solo.clusters["solo"]),
+            (solo.clusters["solo"], stock),
+        ):
+
+            def serve(header: str, callee: coordlib.Cluster = callee) -> str:
+                with callee.join_transaction(header, "Reserve") as joined:
+                    pass
+                return joined.vote
+
+            with caller.transaction(), ThreadPoolExecutor(1) as pool:
+                caller.counter("calls").add()
+                with caller.export_transaction("Reserve") as call:
+                    call.receive(pool.submit(serve, call.header).result())
+        assert orders.counter("calls").add() == 4
+
+
+def test_commands_accept_a_read_only_key(cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path) -> None:
+    cluster.map("m")["k"] = 1
+    cli.set(secret=cli("keys client dashboard --read-only"))
+    assert "solo" in cli("status")
+    assert "a client of cluster 'shop'" in cli("doctor")
+    assert cli("map get m k") == "1"
+    for line in ("locks", "tx list", "members list", "stream ls", "keys status"):
+        cli(line)
+    for line in ("map put m k 2", f"backup {tmp_path}/backup", "transfer", "keys client other"):
+        assert "the read-only key 'dashboard' does not allow" in cli.refusal(line)
+    (tmp_path / "key").write_text(os.environ["COORDLIB_SECRET"])
+    assert "needs the cluster secret" in cli.refusal(f"keys rotate --secret-file {tmp_path}/key")
+    with pytest.raises(coordlib.ConfigError, match="needs the cluster secret"):
+        Members(["other"], tmp_path).make("other", secret=os.environ["COORDLIB_SECRET"])
+
+
+def test_a_read_only_key_reaches_every_shard(cli: CommandLine, tmp_path: Path) -> None:
+    with closing(Members(["solo"], tmp_path, shards=2)) as members:
+        members.start(["solo"])
+        cli.use(members)
+        with coordlib.connect(secret=cli("keys client dashboard --read-only")) as reader:
+            for name in "abcdef":
+                members.clusters["solo"].map(name)["k"] = name
+                assert reader.map(name)["k"] == name
+                with pytest.raises(PermissionDenied):
+                    reader.map(name).clear()
+
+
+def test_a_connected_client_is_told_that_its_key_has_expired(
+    solo: Members, cli: CommandLine, tmp_path: Path
+) -> None:
+    ahead_ms = 0
+    with patch.object(MemberDriver, "wall_clock", staticmethod(lambda: wall_ms() + ahead_ms)):
+        solo.close()
+        solo.start(["solo"])
+        cli.use(solo)
+        key = cli("keys client visitor --expires 1h")
+        with coordlib.connect(secret=key, request_timeout=0.3) as client:
+            ahead_ms = 3_600_000
+            until(lambda: "has expired" in str(client.stats()["wire_problems"]))
+            with pytest.raises(coordlib.NoQuorum, match="'visitor', which has expired"):
+                client.counter("c").add()
+
+
+@pytest.mark.parametrize("when", ["soon", "0d", "2020-01-01T00:00Z", "2999-01-01", "99999999999d", ""])
+def test_an_unusable_expiry_is_refused(cli: CommandLine, when: str) -> None:
+    cli.set(cluster="shop", secret=cli("keys new"))
+    assert "--expires" in cli.refusal(f"keys client visitor --expires '{when}'")
+    assert cli("keys client visitor --expires 2999-01-01T00:00Z").startswith("coordkey1-")

@@ -1,0 +1,161 @@
+"""Smaller commands (keys, doctor), help texts, and errors without tracebacks."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import coordlib
+from coordlib.cli import main
+from coordlib.cli.app import _parser
+from coordlib.cli.doctor import _file_system_problem
+from coordlib.wire.keys import ClusterKeys
+from tests.integration.cli.conftest import CommandLine, Members, free_endpoint
+from tests.support.programs import until
+
+
+def test_keys_new_prints_a_new_valid_secret(cli: CommandLine) -> None:
+    first, second = cli("keys new"), cli("keys new")
+    assert first != second
+    ClusterKeys.from_secrets((first, second), "shop").wipe()
+
+
+def test_version_and_wrong_arguments_exit_like_argparse(capsys: pytest.CaptureFixture[str]) -> None:
+    for arguments, code in ((["--version"], 0), (["conquer"], 2), ([], 2), (["status", "--timeout=soon"], 2)):
+        with pytest.raises(SystemExit) as caught:
+            main(arguments)
+        assert code == caught.value.code
+    assert coordlib.__version__ in capsys.readouterr().out
+
+
+def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.CaptureFixture[str]) -> None:
+    text = subprocess.check_output([sys.executable, "-m", "coordlib", "--help"], text=True)
+    listed = re.findall(r"^  (\w+)  ", text, re.MULTILINE)
+    (commands,) = (action.choices for action in _parser()._actions if action.dest == "command")
+    assert (listed[0], sorted(listed)) == ("status", sorted(commands or ()))
+    for command in listed:
+        with pytest.raises(SystemExit) as caught:
+            main([command, "--help"])
+        assert caught.value.code == 0
+        assert f"usage: coordlib {command}" in capsys.readouterr().out
+
+
+def test_doctor_finds_no_problem_on_a_good_machine(tmp_path: Path, cli: CommandLine) -> None:
+    """It measures the disk, warns of an even number of members, and leaves nothing behind."""
+    cli.use(Members(["a", "b"], tmp_path / "not" / "yet"), "a")
+    out = cli("doctor")
+    for words in (
+        "has CURVE",
+        "address is free",
+        "fdatasync takes",
+        "2 members tolerate no more",
+    ):
+        assert words in out
+    assert "FAIL" not in out
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_doctor_reports_problems(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cli: CommandLine, solo: Members
+) -> None:
+    """A port in use, a directory that cannot be written, and invalid settings."""
+    monkeypatch.setattr("coordlib.cli.doctor.tempfile.TemporaryFile", _refuse)
+    cli.use(solo)
+    cli.set(node="a", members=f"a={solo.endpoints['solo']},b={free_endpoint()}", data_dir=tmp_path)
+    out = cli("doctor", 1)
+    for words in ("FAIL listening", "FAIL data_dir", "warn member 'b'"):
+        assert words in out
+    cli.set(node="nobody")
+    assert "FAIL settings" in cli("doctor", 1)
+
+
+def test_doctor_examines_a_running_member(cli: CommandLine, solo: Members) -> None:
+    """Its port is not "taken". A wrong secret and the directory of another cluster are failures."""
+    cli.use(solo, "solo")
+    assert "ok   cluster: solo leads term 1" in cli("doctor")
+    cli.set(cluster="other")
+    out = cli("doctor", 1)
+    for words in ("FAIL data_dir", "FAIL cluster: cannot talk", "COORDLIB_SECRET"):
+        assert words in out
+
+
+def test_doctor_lets_the_members_check_their_events(
+    cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path
+) -> None:
+    cluster.stream("prices").append(("Set", {"tea": "costs 100"}))
+    assert "ok   events of solo: all are intact" in cli("doctor --events")
+    (path,) = tmp_path.rglob("*.events")
+    with path.open("r+b") as file:
+        file.seek(file.read().index(b"100"))
+        file.write(b"9")
+    assert f"FAIL events of solo: {path}: event number 1 is damaged" in cli("doctor --events", 1)
+    with pytest.raises(coordlib.errors.EventDamaged):
+        list(cluster.stream("prices").read())
+
+
+def test_doctor_examines_a_client(cli: CommandLine, solo: Members) -> None:
+    cli.use(solo)
+    assert "solo leads" in cli("doctor")
+    cli.set(endpoints=free_endpoint())
+    assert "FAIL cluster: nothing answers" in cli("doctor", 1)
+
+
+def test_doctor_notices_a_lost_directory(cli: CommandLine, three: Members) -> None:
+    three.close("c")
+    until(lambda: three.clusters["a"].stats()["leader"] in ("a", "b"))
+    cli.use(three, "c")
+    assert "members replace c" not in cli("doctor", 1)
+    cli.set(data_dir=three.directory / "empty")
+    assert "members replace c" in cli("doctor", 1)
+
+
+def test_doctor_fails_while_a_member_or_the_whole_cluster_is_down(cli: CommandLine, three: Members) -> None:
+    three.close("c")
+    cli.use(three)
+    assert f"FAIL cluster: c at {three.endpoints['c']} does not answer" in cli("doctor", 1)
+    three.close()
+    cli.use(three, "a")
+    assert "no member answers. Start the members" in cli("doctor", 1)
+
+
+def test_doctor_fails_for_every_problem_that_the_status_lists(
+    cli: CommandLine, solo: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.monitoring.health.IN_DOUBT_MS_MAX", -1)
+    cli.use(solo, "solo")
+    assert "FAIL cluster: a transaction has been unfinished" in cli("doctor", 1)
+
+
+@pytest.mark.slow
+def test_a_host_name_on_loopback_is_diagnosed_by_doctor_and_at_the_start(
+    cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket,
+        "getaddrinfo",
+        lambda host, *rest, **more: look_up("127.0.0.1" if host in ("web", b"web") else host, *rest, **more),
+    )
+    members = Members(["a"], tmp_path)
+    members.endpoints = {"a": free_endpoint().replace("127.0.0.1", "web"), "b": "tcp://192.0.2.1:7400"}
+    diagnosis = "listens only at the loopback address 127.0.0.1, because 'web' resolves to it"
+    cli.use(members, "a")
+    assert f"FAIL members: this member {diagnosis}" in cli("doctor", 1)
+    with pytest.raises(coordlib.StartError, match=diagnosis):
+        members.make("a", start_timeout=2).start()
+    cli.set(bind=members.endpoints["a"].replace("web", "0.0.0.0"))
+    assert "listens only" not in cli("doctor")
+
+
+@pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="needs a file system in memory")
+def test_doctor_warns_of_a_directory_in_memory() -> None:
+    assert "tmpfs" in _file_system_problem("/dev/shm")
+
+
+def _refuse(**_: object) -> object:
+    raise PermissionError(13, "Permission denied")

@@ -1,0 +1,108 @@
+"""`coordlib ids`: reading, minting and skipping ids."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from coordlib import Cluster
+from coordlib.api.ids import WINDOW_MS_MAX
+from coordlib.cli import main
+from coordlib.ids import DEFAULT, JS53, LAYOUTS, Layout, from_base32, from_hex
+from tests.integration.cli.conftest import CommandLine
+
+
+def test_ids_of_other_systems_are_read_without_a_cluster(cli: CommandLine) -> None:
+    assert "2016-04-30T11:18:25.796Z" in cli("ids inspect 175928847299117063 --layout discord")
+    assert "2022-06-28T16:07:40.105Z" in cli("ids inspect 1541815603606036480 --layout twitter")
+
+
+def test_every_layout_can_be_named(cli: CommandLine) -> None:
+    for name in LAYOUTS:
+        assert f"layout {name}" in cli(f"ids inspect 1 --layout {name}")
+    with pytest.raises(SystemExit):
+        main(["ids", "inspect", "1", "--layout", "nobody's"])
+
+
+def test_minting_with_a_worker_needs_no_cluster(cli: CommandLine) -> None:
+    """In every form, the texts sort like the numbers and can be read again."""
+    for form in ("decimal", "base32", "base62", "hex"):
+        minted = cli(f"ids mint -n 2500 --worker 7 --form {form}").splitlines()
+        assert len(set(minted)) == 2500
+        assert sorted(minted) == minted
+        assert "worker 7," in cli(f"ids inspect {minted[-1]} --form {form}")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "word"),
+    [
+        ("inspect 12x", "--form"),
+        ("inspect -1", "not a decimal number"),
+        (f"inspect {1 << 63}", "not an id"),
+        ("inspect il --form base32", "13"),
+        ("mint --worker 2000", "1023"),
+        ("mint -n -1 --worker 1", "-n"),
+        ("mint", "--endpoints"),
+        ("mint --worker 1 --name orders", "--name"),
+        ("inspect 1 --layout js53 --name orders", "--layout"),
+        ("skip", "--original-is-stopped"),
+        ("skip --original-is-stopped --not-before yesterday", "2026-01-31T"),
+        ("skip --original-is-stopped --not-before 2026-01-31T00:00:00", "2026-01-31T"),
+        ("skip --original-is-stopped --not-before 1969-12-31T00:00:00Z", "since 1970"),
+    ],
+)
+def test_wrong_arguments_are_explained(arguments: str, word: str, cli: CommandLine) -> None:
+    """Standard output stays empty, so that nothing is mistaken for an id."""
+    assert word in cli.refusal(f"ids {arguments}")
+
+
+def test_minting_from_the_cluster_uses_a_worker_and_returns_it(cluster: Cluster, cli: CommandLine) -> None:
+    """The layout is that of the generator. Later the cluster knows who minted the ids."""
+    application = cluster.ids("orders", layout=JS53)
+    first = application.mint()
+    minted = [int(line) for line in cli("ids mint -n 1000 --name orders").splitlines()]
+    assert len({first, *minted}) == 1001
+    assert {JS53.decompose(number)[2] for number in minted} == {1}
+    assert "layout js53, minted by solo" in cli(f"ids inspect {first} --name orders")
+    assert "minted by ids-" in cli(f"ids inspect {minted[0]} --name orders")
+    assert "another name" in cli.refusal("ids mint --name orders --layout twitter")
+    assert "no generator called 'nothing'" in cli.refusal("ids inspect 1 --name nothing")
+
+
+def test_the_layout_of_a_generator_is_found_by_its_name(cluster: Cluster, cli: CommandLine) -> None:
+    own = Layout(time_bits=40, sequence_bits=3, worker_bits=3)
+    cluster.ids("own", layout=own).mint()
+    number = from_hex(cli("ids mint --name own --form hex"))
+    assert own.decompose(number)[2] == 1
+    number = int(cli("ids mint"))  # the generator "default", with the default layout
+    assert DEFAULT.decompose(number)[2] == 0
+
+
+def test_after_a_skip_all_windows_are_new(cluster: Cluster, cli: CommandLine) -> None:
+    """Running applications continue with a new lease. A repeated skip of the same time does nothing."""
+    ids = cluster.ids()
+    before = ids.mint()
+    assert "skipped all windows before" in cli("ids skip --original-is-stopped")
+    after = from_base32(cli("ids mint --form base32"))
+    assert (DEFAULT.time_of(after) - DEFAULT.time_of(before)).total_seconds() >= 590
+    # The skip has ended the application's lease, so its next window is a new one.
+    ids._ask()
+    while ids.counters["leases"] < 2:
+        cluster.map("m").get("k")  # the reply to the lease request comes before this one
+    assert (DEFAULT.time_of(ids.mint()) - DEFAULT.time_of(before)).total_seconds() >= 590
+    cli("ids skip --original-is-stopped --not-before 1000")
+    assert cli.errors == ""
+    # A second full skip also skips the windows that were granted after the first one.
+    cli("ids skip --original-is-stopped")
+    again = from_base32(cli("ids mint --form base32"))
+    assert (DEFAULT.time_of(again) - DEFAULT.time_of(after)).total_seconds() >= 590
+
+
+def test_skip_accepts_the_time_that_inspect_shows(cluster: Cluster, cli: CommandLine) -> None:
+    """The ids of the original may be ahead of the clocks. Its windows reach even further, and are skipped as well."""
+    ahead_ms = 3_600_000 + time.time_ns() // 1_000_000 - DEFAULT.epoch
+    shown = cli(f"ids inspect {DEFAULT.compose(ahead_ms, 0, 0)}").split()[1].rstrip(",")
+    cli(f"ids skip --original-is-stopped --not-before {shown}")
+    unit, _, _ = DEFAULT.decompose(int(cli("ids mint")))
+    assert unit > ahead_ms + WINDOW_MS_MAX

@@ -1,0 +1,69 @@
+"""`coordlib keys rotate` takes no step that locks a process out. tests/faults/test_pods.py rotates under load."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import coordlib
+from coordlib.cli.keys import _member_obstacles
+from coordlib.monitoring.health import Survey
+from tests.integration.cli.conftest import CommandLine, Members
+from tests.support.programs import until
+
+
+def test_each_step_waits_for_all_members_and_clients(solo: Members, tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(solo)
+    file, stale = tmp_path / "secret", tmp_path / "stale"
+    for path in (file, stale):
+        path.write_text(f"#shop\n{solo.secret}\n")
+    file.chmod(0o640)
+
+    def keys(line: str, code: int, path: Path = file) -> str:
+        before = path.read_text()
+        output = cli(f"keys {line} --secret-file {path}", code) + cli.errors
+        assert code == 0 or path.read_text() == before
+        assert "coord1-" not in output
+        return output
+
+    def restart(*secrets: str) -> None:
+        solo.close()
+        solo.clusters["solo"] = solo.make("solo", secret=secrets)
+        solo.clusters["solo"].start()
+
+    assert "nothing to finish" in keys("rotate --finish", 2)
+    keys("rotate", 0)
+    comment, new, old = file.read_text().split()
+    assert (comment, old, file.stat().st_mode & 0o777) == ("#shop", solo.secret, 0o640)
+    assert "member 'solo' has other secrets" in keys("rotate --finish", 1)
+
+    with coordlib.connect(
+        secret=[new, old], name="early"
+    ) as early:  # it falls back to the old secret for now
+        restart(new, old)
+        early.counter("hits").add()
+        assert "a newer secret than you" in keys("rotate", 1, stale)
+        with coordlib.connect(secret=old, name="forgotten"):
+            assert "client 'forgotten' uses the old secret" in keys("rotate --finish", 1)
+            stale.write_text(file.read_text())
+            keys("rotate --finish --ignore-clients", 0, stale)
+        until(lambda: solo.clusters["solo"].stats()["keys"]["old_clients"] == [])
+        assert "a new secret already" in keys("rotate", 2)
+        keys("rotate --finish", 0)
+        assert file.read_text().split() == ["#shop", new]
+        keys("status", 1)
+        restart(new)
+        assert early.counter("hits").add() == 2
+    assert "only this secret" in keys("status", 0)
+    with pytest.raises(coordlib.StartError):
+        coordlib.connect(secret=old, start_timeout=0.5).start()
+
+
+def test_a_member_with_unknown_secrets_stops_a_rotation() -> None:
+    status = {"term": 1, "leader": "a", "members": {name: {"endpoint": ""} for name in "abc"}}
+    unreported, silent = _member_obstacles(
+        Survey("shop", {"a": {**status, "keys": {"ids": ["1"]}}, "b": status}), ["1"]
+    )
+    assert "'b' does not report" in unreported
+    assert "'c' does not answer" in silent

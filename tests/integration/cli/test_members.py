@@ -1,0 +1,60 @@
+"""`coordlib members`, and the same from Python, on real members."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+import coordlib
+import coordlib.types
+from tests.integration.cli.conftest import CommandLine, Members, free_endpoint
+from tests.support.programs import until
+
+
+@pytest.mark.slow
+def test_an_operator_changes_the_members(three: Members, cli: CommandLine) -> None:
+    """Replace a lost disk, add a learner, promote it, and remove a running member."""
+    cli.use(three)
+
+    def members(line: str, code: int = 0) -> dict[str, str]:
+        found = json.loads(cli(f"members {line} --json --timeout 15", code))
+        return {member["name"]: member["state"] for member in found}
+
+    three.clusters["a"].map("m")["k"] = 1
+    three.close("c")
+    shutil.rmtree(three.directory / "c")
+    with pytest.raises(coordlib.StartError, match="`coordlib members replace c`"):
+        three.make("c").start()
+    assert members("replace c")["c"] == "joining"
+    assert members("wait --wait 0", code=1)["c"] == "joining"
+    three.start(["c"])
+    assert members("wait") == dict.fromkeys("abc", "voter")
+
+    three.endpoints = {"c": three.endpoints["c"], "d": free_endpoint()}
+    assert members(f"add d={three.endpoints['d']} --learner --wait 0")["d"] == "joining"
+    three.start(["d"])
+    assert members("promote d")["d"] == "voter"
+    three.clusters["a"].members.remove("a")
+    until(lambda: "removed" in str(three.clusters["a"].stats()["problems"]))
+    assert three.clusters["a"].map("m")["k"] == 1  # through the other members
+    assert members("remove b") == dict.fromkeys("cd", "voter")
+    assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
+    cli("status --timeout 15")  # although the settings name a and b
+    assert "NAME=ENDPOINT" in cli.refusal("members add e")
+
+
+def test_tasks_change_the_members(solo: Members) -> None:
+    """An endpoint that the transport cannot use stops no member."""
+
+    async def change() -> list[coordlib.types.MemberInfo]:
+        endpoint = solo.endpoints["solo"]
+        async with coordlib.connect_async(endpoint, cluster="shop", secret=solo.secret) as client:
+            await client.members.add("other", "memory://other", timeout=0)
+            await client.members.replace("other", endpoint=free_endpoint())
+            await client.members.remove("other")
+            return await client.members.list()
+
+    assert [coordlib.types.MemberInfo("solo", solo.endpoints["solo"], "voter", True)] == asyncio.run(change())

@@ -1,0 +1,123 @@
+"""Root leaves the files of a service's user alone, and other users cannot block or redirect ours."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+import coordlib
+from coordlib.config.model import MemberSettings
+from coordlib.node.process.directory import MemberDirectory
+from coordlib.storage.segments import directory_error
+from tests.integration.cli.conftest import SECRET, CommandLine, Members
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
+
+SERVICE = 54321
+BACKUP = Path(__file__).parent / "fixtures" / "format-1.backup"
+
+
+def give_away(directory: Path) -> None:
+    for path in (directory, *directory.rglob("*")):
+        os.lchown(path, SERVICE, SERVICE)
+
+
+def owners(directory: Path) -> set[int]:
+    return {path.lstat().st_uid for path in (directory, *directory.rglob("*"))}
+
+
+@contextmanager
+def as_service() -> Iterator[None]:
+    os.seteuid(SERVICE)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+@pytest.mark.parametrize("state", ["missing", "empty", "used"])
+def test_no_command_of_root_leaves_files_in_the_directory_of_a_service(
+    cli: CommandLine, tmp_path: Path, state: str
+) -> None:
+    members = Members(["a"], tmp_path)
+    if state == "empty":
+        (tmp_path / "a").mkdir()
+    elif state == "used":
+        members.start(["a"])
+        members.close()
+    give_away(tmp_path)
+    cli.use(members, "a")
+    for line in (
+        "serve",
+        f"restore {BACKUP} --original-is-stopped",
+        "repair --majority-is-lost",
+        "move --from etcd://127.0.0.1:1",
+    ):
+        assert f"belongs to the user {SERVICE}" in cli.refusal(line)
+    with pytest.raises(coordlib.StartError, match="Run this as that user"):
+        members.start(["a"])
+    cli("doctor", int(state == "used"))
+    assert owners(tmp_path) == {SERVICE}
+
+
+def test_root_does_not_start_a_local_cluster_in_the_directory_of_another_user(
+    cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # the command would keep its handlers
+    give_away(tmp_path)
+    cli.set(local_dir=tmp_path / "local")
+    cli("locks run nightly -- true", 125)
+    assert f"mkdir -p {tmp_path}/local" in cli.errors
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_file_that_locks_the_service_out_is_reported_with_its_chown(cli: CommandLine) -> None:
+    with TemporaryDirectory() as name:  # the service cannot enter the directories of pytest
+        give_away(Path(name))
+        (Path(name) / "lock").touch(0o600)
+        with as_service():
+            with pytest.raises(PermissionError) as caught:
+                Path(name, "lock").read_bytes()
+            assert f"`chown -R {SERVICE} {name}`" in str(directory_error(name, caught.value))
+        cli.use(Members(["a"], Path(name)), "a")
+        cli.set(data_dir=name)
+        assert f"`chown -R {SERVICE} {name}`" in cli("doctor", 1)
+
+
+def test_a_link_that_another_user_has_planted_is_not_followed(
+    cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path
+) -> None:
+    shared, target = tmp_path / "shared", tmp_path / "target"
+    target.mkdir()
+    shared.mkdir()
+    shared.chmod(0o777)
+    (shared / "a").symlink_to(target)
+    (shared / "backup").symlink_to(target / "file")
+    os.mkfifo(shared / "pipe")
+    for path in shared.iterdir():
+        os.lchown(path, SERVICE, SERVICE)
+    assert "symbolic link of the user" in cli.refusal(f"backup {shared}/backup")
+    assert "any user could have put it there" in cli.refusal(f"backup {shared}/pipe")
+    with pytest.raises(coordlib.StartError, match="any user could have put it there"):
+        Members(["a"], shared).start(["a"])
+    assert not list(target.iterdir())
+
+
+def test_a_lock_on_a_readable_data_dir_delays_no_attachment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    request.addfinalizer(lambda: os.close(descriptor))
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    settings = MemberSettings(
+        cluster="shop", node="a", members={"a": "tcp://a:1"}, secrets=(SECRET,), data_dir=str(tmp_path)
+    )
+    with monkeypatch.context() as patch:
+        patch.setattr("time.sleep", lambda _: pytest.fail("it waits for the lock of another user"))
+        assert MemberDirectory(settings).attached() == []

@@ -1,0 +1,160 @@
+"""`coordlib locks run`, as a real process with real children."""
+
+from __future__ import annotations
+
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from coordlib import Cluster
+from tests.support.programs import has_ended, until
+
+RUN = [sys.executable, "-m", "coordlib.cli", "locks", "run"]
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@contextmanager
+def running(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
+    """Start the wrapper without a terminal, as cron does."""
+    options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen([*RUN, *arguments], text=True, start_new_session=True, **options) as wrapper:
+        try:
+            yield wrapper
+        finally:
+            wrapper.kill()
+
+
+def line_of(wrapper: subprocess.Popen[str]) -> str:
+    assert wrapper.stdout is not None
+    return wrapper.stdout.readline().strip()
+
+
+def finish(*arguments: str) -> tuple[int, str, str]:
+    with running(*arguments) as wrapper:
+        output, errors = wrapper.communicate()
+    return wrapper.returncode, output, errors
+
+
+def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments(cluster: Cluster) -> None:
+    """It can also use coordlib itself, which rejects unknown variables."""
+    code = (
+        "import coordlib, os, sys\n"
+        "with coordlib.connect() as cluster:\n"
+        "    assert cluster.lock('a').info().token == int(os.environ['COORDLIB_LOCK_TOKEN'])\n"
+        "print(sys.argv[1:])\n"
+        "sys.exit(7)"
+    )
+    lock = cluster.lock("a")
+    assert lock.acquire()
+    with running("a", "--", sys.executable, "-c", code, "--skip", "--", "-x") as wrapper:
+        until(lambda: lock.info().waiters)
+        lock.release()
+        assert (*wrapper.communicate(), wrapper.returncode) == ("['--skip', '--', '-x']\n", "", 7)
+    assert not lock.locked()
+
+
+def test_the_exit_status_survives_a_parent_that_ignores_sigchld() -> None:
+    parent = ["bash", "-c", 'trap "" CHLD; exec "$@"', "bash"]
+    assert subprocess.call([*parent, *RUN, "a", "--", "sh", "-c", "exit 7"]) == 7
+
+
+def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
+    with cluster.lock("a"):
+        assert finish("--skip", "a", "--", "echo", "ran") == (0, "", "")
+        status, output, errors = finish("a", "--timeout", "0.01", "--", "echo", "ran")
+        assert (status, output) == (124, "") and cluster.lock("a").info().owner in errors
+
+
+@pytest.mark.slow
+def test_failures_of_the_wrapper_have_their_own_exit_statuses(cluster: Cluster) -> None:
+    assert finish("a", "--", "no-such-program")[0] == 127
+    assert finish("a")[0] == finish("a" * 300, "--", "true")[0] == 125
+    assert not cluster.lock("a").locked()
+
+
+def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.close()
+    monkeypatch.setenv("COORDLIB_START_TIMEOUT", "0.2")
+    assert finish("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
+
+
+@pytest.mark.parametrize("send", [os.kill, os.killpg])
+def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(
+    cluster: Cluster, send: Any
+) -> None:
+    """Here the outer shell dies immediately, while the job that it has started is still cleaning up."""
+    job = "trap 'trap : TERM; echo cleaning up; until read line; do :; done; exit' TERM; sleep 1000 & echo ready; wait"
+    script = f'trap "echo noted" USR1; exec 3<&0; sh -c "{job}" <&3 & wait; wait; echo next'
+    with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
+        assert line_of(wrapper) == "ready"
+        wrapper.send_signal(signal.SIGUSR1)  # once this has been forwarded, the wrapper has seen the job
+        assert line_of(wrapper) == "noted"
+        send(wrapper.pid, signal.SIGTERM)
+        assert line_of(wrapper) == "cleaning up" and cluster.lock("a").locked()
+        assert "next" not in wrapper.communicate("continue\n")[0]
+    assert wrapper.returncode == 128 + signal.SIGTERM and not cluster.lock("a").locked()
+
+
+def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> None:
+    lock = cluster.lock("a")
+    with lock, running("a", "--", "echo", "ran") as wrapper:
+        until(lambda: lock.info().waiters)
+        wrapper.terminate()
+        assert (wrapper.communicate()[0], wrapper.returncode) == ("", 128 + signal.SIGTERM)
+        assert lock.info().waiters == 0
+
+
+@pytest.mark.parametrize("shell", ["sh", "setsid sh"])
+def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigterm(
+    cluster: Cluster, shell: str
+) -> None:
+    script = f"{shell} -c \"trap '' TERM; echo ready; exec sleep 1000\" & wait"
+    with running("--kill-after", "0.1", "a", "--", "sh", "-c", script) as wrapper:
+        assert line_of(wrapper)
+        cluster.lock("a").break_()
+        _, errors = wrapper.communicate()  # this returns only when no process has the pipes open any more
+    assert wrapper.returncode == 123 and "the command was stopped" in errors
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can kill a child when its parent dies")
+def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
+    with running("a", "--", "sh", "-c", "echo $$; exec sleep 1000") as wrapper:
+        child = int(line_of(wrapper))
+        wrapper.kill()
+        until(lambda: has_ended(child))
+
+
+def test_killing_the_process_group_kills_the_whole_command() -> None:
+    with running("a", "--", "sh", "-c", "sleep 1000 & echo $!; wait") as wrapper:
+        grandchild = int(line_of(wrapper))
+        os.killpg(wrapper.pid, signal.SIGKILL)
+        until(lambda: has_ended(grandchild))
+
+
+def test_at_a_terminal_the_command_can_read_and_gets_ctrl_c() -> None:
+    primary, terminal = pty.openpty()
+    login = "import os, sys; os.login_tty(0); os.execv(sys.argv[1], sys.argv[1:])"
+    command = [
+        sys.executable,
+        "-c",
+        login,
+        *RUN,
+        "a",
+        "--",
+        "sh",
+        "-c",
+        "read word; echo got-$word; exec sleep 1000",
+    ]
+    with subprocess.Popen(command, stdin=terminal) as wrapper, open(primary, "r+b", buffering=0) as user:
+        os.close(terminal)
+        user.write(b"it\n")
+        assert any(b"got-it" in line for line in user)
+        user.write(b"\x03")
+        assert wrapper.wait() == 128 + signal.SIGINT

@@ -1,0 +1,218 @@
+"""`coordlib tx`: showing transactions, and recording decisions of people."""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pytest
+
+from coordlib import Cluster
+from coordlib.api.base import ask_gen
+from coordlib.cli import tx
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.txn.gtid import (
+    BranchName,
+    bqual_text,
+    cluster_tag,
+    join_gtid,
+    node_tag,
+    postgresql_gid,
+    resource_tag,
+)
+from coordlib.wire.messages import RequestKind
+from tests.integration.cli.conftest import CommandLine
+
+ENDED_SESSION = 1 << 40  # no session has this number
+
+
+def ask(cluster: Cluster, kind: RequestKind, body: bytes) -> Any:
+    return cluster._node.run(ask_gen(cluster._node, kind, body))
+
+
+class Shop:
+    """A cluster with transactions that were decided without real participants, so that their state does not change."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.now_ms, _, _ = ask(self.cluster, RequestKind.QUERY, Transactions.clock.encode())
+        self._number = 0
+
+    def gtid(self, age_ms: int = 0) -> bytes:
+        self._number += 1
+        return join_gtid(self.now_ms - age_ms, ENDED_SESSION, self._number)
+
+    def bqual(self, number: int) -> bytes:
+        return BranchName(resource_tag("orders"), node_tag("n1"), number).pack()
+
+    def command(self, body: bytes) -> Any:
+        return ask(self.cluster, RequestKind.COMMAND, body)
+
+    def commit(self, gtid: bytes, *bquals: bytes) -> None:
+        participants = [("orders", f"n{number}", bqual) for number, bqual in enumerate(bquals)]
+        assert (
+            self.command(Transactions.decide.encode(gtid, participants=participants))[0] == TxStatus.COMMITTED
+        )
+
+    def state(self, gtid: bytes) -> list[Any]:
+        state: list[Any] = ask(self.cluster, RequestKind.QUERY, Transactions.state.encode(gtid))
+        return state
+
+
+@pytest.fixture
+def shop(cluster: Cluster) -> Shop:
+    return Shop(cluster)
+
+
+def test_decisions_are_listed_newest_first(shop: Shop, cli: CommandLine) -> None:
+    """Committed and aborted ones. With --pending, only those with unfinished branches."""
+    assert "no decided transactions" in cli("tx list")
+    old, aborted, pending = shop.gtid(5000), shop.gtid(3000), shop.gtid()
+    shop.commit(old)
+    shop.command(Transactions.resolve.encode(aborted))
+    shop.commit(pending, shop.bqual(1), shop.bqual(2))
+    rows = [line.split() for line in cli("tx list").splitlines()[1:]]
+    assert [row[0] for row in rows] == [pending.hex(), aborted.hex(), old.hex()]
+    assert [row[2:] for row in rows] == [["committed", "2"], ["aborted", "resolved", "0"], ["committed", "0"]]
+    (row,) = json.loads(cli("tx list --pending --json"))
+    assert row["transaction"] == pending.hex()
+    assert "... and older ones (-n)" in cli("tx list -n 1")
+
+
+class FakeClient:
+    """A cluster with transactions of these ages, in ms. Counts the rows that are read."""
+
+    def __init__(self, *ages_ms: int) -> None:
+        self._now_ms = 1_800_000_000_000
+        self.gtids = sorted(
+            join_gtid(self._now_ms - age_ms, number, 0) for number, age_ms in enumerate(ages_ms, start=1)
+        )
+        self.read = 0
+
+    def now_ms(self) -> int:
+        return self._now_ms
+
+    def decisions(self, *, is_only_pending: bool, after: bytes) -> Iterator[Any]:
+        for gtid in self.gtids[bisect_right(self.gtids, after) :]:
+            self.read += 1
+            yield (gtid,)
+
+
+DAY_MS = 86_400_000
+
+
+@pytest.mark.parametrize(
+    ("ages_ms", "read_max"),
+    [
+        ((), 0),
+        ((DAY_MS, 10, 9), 40),
+        (range(0, DAY_MS, 1000), 3_000),  # one a second
+        (range(DAY_MS, DAY_MS + 60_000), 30_000),  # many old ones, and none since
+        ((DAY_MS,) * 8_000, 200_000),  # all at the same moment
+        ((*(DAY_MS,) * 8_000, 5), 200_000),
+        ((-5000, *range(0, DAY_MS, 1000)), 3_000),  # minted ahead of transaction time
+    ],
+)
+def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], read_max: int) -> None:
+    """The result has the requested number of rows, and one more if there are more."""
+    fake = FakeClient(*ages_ms)
+    client: Any = fake
+    for count in (1, 50):
+        fake.read = 0
+        rows = tx._newest(client, count, is_only_pending=False)
+        assert [gtid for (gtid,) in rows] == fake.gtids[::-1][: count + 1]
+        assert fake.read <= read_max
+
+
+def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: CommandLine) -> None:
+    """It is found by the transaction's name, and by its name in PostgreSQL."""
+    gtid, bqual = shop.gtid(), shop.bqual(1)
+    shop.commit(gtid, bqual)
+    gid = postgresql_gid(cluster_tag(shop.cluster._node.cluster_uuid), gtid, bqual)
+    for name in (gtid.hex(), gid):
+        out = cli(f"tx show {name}")
+        assert "outcome: committed at log index" in out
+        assert f"COMMIT PREPARED '{gid}';" in out
+        assert f"'{bqual_text(bqual)}',1129271876;" in out
+    assert "within half a minute" in out
+    assert "its initiator has ended" in cli(f"tx show {shop.gtid().hex()}")
+    assert json.loads(cli(f"tx show {gtid.hex()} --json"))["pending"][0]["branch"] == bqual.hex()
+
+
+def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLine) -> None:
+    """Recovery finishes young ones, so people need not act."""
+    assert "no unfinished branches" in cli("tx in-doubt")
+    shop.commit(shop.gtid(2000), shop.bqual(1))
+    assert "unfinished for" in cli("tx in-doubt")
+    old = shop.gtid(300_000)
+    shop.commit(old, shop.bqual(2))
+    found = json.loads(cli("tx in-doubt --json", 1))
+    assert found["pending"][0]["transaction"] == old.hex()
+    assert found["oldest_s"] >= 300
+    counts = shop.cluster.stats()["transactions"]
+    assert counts["pending"] == 2
+    assert counts["pending_oldest_ms"] >= 300_000
+
+
+def test_an_undecided_transaction_can_be_aborted_but_not_committed(shop: Shop, cli: CommandLine) -> None:
+    """Only with --force. Without it nothing changes, and the message explains the risk. An earlier decision stands."""
+    gtid = shop.gtid()
+    assert "can contradict" in cli.refusal(f"tx resolve {gtid.hex()} --abort")
+    assert "cannot be committed by hand" in cli.refusal(f"tx resolve {gtid.hex()} --commit --force")
+    assert shop.state(gtid)[0] == TxStatus.NONE
+    assert "is aborted (resolved)" in cli(f"tx resolve {gtid.hex()} --abort --force")
+    assert shop.state(gtid)[0] == TxStatus.ABORTED
+    assert shop.command(Transactions.decide.encode(gtid, participants=[("orders", "n1", shop.bqual(1))]))[
+        0
+    ] == (TxStatus.ABORTED)
+    assert "nothing to do" in cli(f"tx resolve {gtid.hex()} --abort --force")
+
+
+def test_a_branch_ended_by_hand_is_recorded_until_it_is_forgotten(shop: Shop, cli: CommandLine) -> None:
+    """It is no longer pending. The outcome of the transaction does not change."""
+    gtid, gone, other = shop.gtid(), shop.bqual(1), shop.bqual(2)
+    shop.commit(gtid, gone, other)
+    assert "CONTRADICTS" in cli.refusal(f"tx resolve {gtid.hex()} --abort --branch {gone.hex()}")
+    assert len(shop.state(gtid)[5]) == 2
+    assert "ROLLBACK PREPARED" in cli(f"tx resolve {gtid.hex()} --abort --branch {gone.hex()} --force")
+    status, _, _, _, _, pending, notes = shop.state(gtid)
+    assert status == TxStatus.COMMITTED
+    assert [bqual for _, _, bqual in pending] == [other]
+    assert [(bqual, outcome) for bqual, outcome, _, _ in notes] == [(gone, "heuristic-rollback")]
+    assert "by coordlib tx" in cli("tx in-doubt", 1)
+    assert "forgotten" in cli(f"tx forget {gtid.hex()}")
+    assert shop.state(gtid)[6] == []
+    assert [bqual for _, _, bqual in shop.state(gtid)[5]] == [other]
+    assert "Unfinished branches cannot be forgotten" in cli.refusal(f"tx forget {gtid.hex()}")
+
+
+def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:
+    """The error for a wrong name says where to find a right one."""
+    resolve = f"resolve {shop.gtid().hex()} --abort --branch"
+    for arguments, words in (
+        ("show xyz", "give the 32 hexadecimal digits from an error or `coordlib tx list`"),
+        ("show 1129271876_abc_def", "1129271876_abc_def is not a branch of a transaction of this cluster"),
+        (f"{resolve} zz", "give the hexadecimal digits from `coordlib tx show` or `tx in-doubt`"),
+        (f"{resolve} 00", "00 is not the name of a branch: see `coordlib tx show` or"),
+        ("list -n 0", "-n must be 1 or more"),
+    ):
+        assert words in cli.refusal(f"tx {arguments}")
+
+
+def test_after_a_skip_unknown_transactions_have_an_unknown_outcome(shop: Shop, cli: CommandLine) -> None:
+    """It needs the confirmation that the original is stopped. New transactions work as before, and a repetition is safe."""
+    kept, lost = shop.gtid(), shop.gtid()
+    shop.commit(kept, shop.bqual(1))
+    assert "--original-is-stopped" in cli.refusal("tx skip")
+    assert shop.state(lost)[0] == TxStatus.NONE
+    assert "have an unknown outcome" in cli("tx skip --original-is-stopped")
+    assert shop.state(kept)[0] == TxStatus.COMMITTED
+    assert shop.command(Transactions.resolve.encode(lost))[0] == TxStatus.UNKNOWN
+    assert "restore from a backup" in cli(f"tx show {lost.hex()}")
+    new, _ = shop.cluster._node.run(shop.cluster._coordinator.gtids.mint_gen())
+    shop.commit(new, shop.bqual(2))
+    assert "since 1970" in cli.refusal("tx skip --original-is-stopped --not-before yesterday")
+    far = str(shop.now_ms + 86_400_000)
+    assert "clocks" in cli.refusal(f"tx skip --original-is-stopped --not-before {far}")

@@ -1,0 +1,193 @@
+"""Session-level advisory locks in a callee, with SQLAlchemy and with the plain drivers. See also test_django.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.pool import NullPool
+
+import coordlib
+from coordlib.databases.sqlalchemy.resource import SQLAlchemy
+from coordlib.errors import TransactionAborted
+from coordlib.txn.advisory import LockStatement
+from tests.contract.transactions.test_transactions import Store
+from tests.support.databases import INSERT, Either, Maria, Postgres, sql
+from tests.support.engines import Order
+from tests.support.programs import until
+
+pytestmark = pytest.mark.usefixtures("patient")
+
+HELD = "SELECT classid, objid, objsubid, mode FROM pg_locks WHERE locktype = 'advisory'"
+
+
+def register(cluster: coordlib.Cluster, db: Either, **options: Any) -> SQLAlchemy:
+    engine = create_engine(db.url, **options)
+    db.stack.callback(engine.dispose)
+    return db.register(cluster, SQLAlchemy("orders", engine, is_durable=False))
+
+
+def statements(db: Either) -> tuple[str, str]:
+    """Return the statements that acquire and release a lock."""
+    if isinstance(db, Maria):
+        return "SELECT GET_LOCK('seats', 60)", "SELECT RELEASE_LOCK('seats')"
+    return "SELECT pg_advisory_lock(7)", "SELECT pg_advisory_unlock(7)"
+
+
+def is_locked(db: Either) -> bool:
+    return bool(sql(db.look, "SELECT 1 WHERE NOT IS_FREE_LOCK('seats')" if isinstance(db, Maria) else HELD))
+
+
+@contextmanager
+def callee(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
+    """Run the block as the handler of a call from the current transaction."""
+    call = cluster.export_transaction("call")
+    with cluster.join_transaction(call.header, "call") as tx:
+        yield tx
+    call.receive(tx.vote)
+
+
+@contextmanager
+def refused(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
+    with (
+        pytest.raises(TransactionAborted, match="advisory lock"),
+        cluster.transaction(timeout=60),
+        callee(cluster) as tx,
+    ):
+        yield tx
+
+
+@pytest.mark.parametrize(
+    ("lock", "unlock"),
+    [
+        ("pg_advisory_lock(:key)", "pg_advisory_unlock(:key)"),
+        ("pg_advisory_lock(-9223372036854775807)", "PG_ADVISORY_UNLOCK (-9223372036854775807)"),
+        ("pg_try_advisory_lock(:key, 2)", "pg_catalog.pg_advisory_unlock(:key, 2)"),
+        ("pg_advisory_lock_shared(hashtext('a'))", "pg_advisory_unlock_shared(hashtext('a'))"),
+        ("pg_advisory_lock_shared(2, :key)", "pg_advisory_unlock_all()"),
+    ],
+)
+def test_a_lock_is_kept_until_the_branch_has_finished(
+    cluster: coordlib.Cluster, postgres: Postgres, lock: str, unlock: str
+) -> None:
+    orders = register(cluster, postgres)
+    with cluster.transaction(timeout=60):
+        with callee(cluster) as tx:
+            session = tx.enlist(orders)
+            session.execute(text(f"SELECT {lock}"), {"key": -7})
+            (held,) = sql(postgres.look, HELD)
+            session.add(Order(name="a"))
+            session.execute(text(f"SELECT {unlock}"), {"key": -7})
+        assert sql(postgres.look, HELD) == [held]
+    assert (postgres.rows(), is_locked(postgres)) == (["a"], False)
+
+
+def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(
+    cluster: coordlib.Cluster, db: Either
+) -> None:
+    """MariaDB can never keep a lock, and PostgreSQL's snapshot is older than the lock at this isolation level."""
+    orders, (lock, unlock) = register(cluster, db, isolation_level="REPEATABLE READ"), statements(db)
+    with refused(cluster) as tx:
+        session = tx.enlist(orders)
+        session.execute(text(lock))
+        session.add(Order(name="not flushed yet"))
+        session.connection().execute(text(unlock))
+    assert (db.rows(), is_locked(db)) == ([], False)
+
+
+def test_a_lock_may_be_released_before_the_first_write(cluster: coordlib.Cluster, db: Either) -> None:
+    orders = register(cluster, db)
+    with cluster.transaction(timeout=60), callee(cluster) as tx:
+        session = tx.enlist(orders)
+        for statement in statements(db):
+            session.execute(text(statement))
+        session.add(Order(name="it's RELEASE_LOCK('a')"))
+    assert len(db.rows()) == 1
+
+
+@pytest.mark.parametrize("is_released", [True, False], ids=["before the vote", "after the vote"])
+def test_a_lock_on_another_engine_cannot_protect_a_write(
+    cluster: coordlib.Cluster, db: Either, is_released: bool
+) -> None:
+    orders, (lock, unlock) = register(cluster, db), statements(db)
+    with create_engine(db.url, poolclass=NullPool).connect() as other:
+        with refused(cluster) as tx:
+            other.execute(text(lock))
+            tx.enlist(orders).add(Order(name="a"))
+            if is_released:
+                other.execute(text(unlock))
+        other.execute(text(unlock))
+    assert db.rows() == []
+
+
+def test_a_callee_cannot_hold_a_lock_beyond_its_response(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    orders, (lock, _) = register(cluster, postgres), statements(postgres)
+    with orders.engine.connect() as connection:
+        with refused(cluster), connection.begin():
+            connection.execute(text(lock))
+            connection.exec_driver_sql(INSERT, ("a",))
+        until(lambda: not is_locked(postgres))
+    assert postgres.rows() == []
+
+
+def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    orders, lock = register(cluster, postgres), text("SELECT pg_advisory_xact_lock(7)")
+    with refused(cluster) as tx, create_engine(postgres.url, poolclass=NullPool).connect() as other:
+        other.execute(lock)
+        tx.enlist(orders).add(Order(name="a"))
+    with cluster.transaction(timeout=60), callee(cluster) as tx:
+        tx.enlist(orders).execute(lock)
+        tx.enlist(orders).add(Order(name="b"))
+    assert postgres.rows() == ["b"]
+
+
+def test_a_lock_cannot_protect_a_call_but_may_follow_one(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    """The branch that keeps the lock may commit a moment before the callee does."""
+    orders, stock = register(cluster, postgres), cluster.resource(Store("stock"))
+    lock, unlock = map(text, statements(postgres))
+
+    def reserve(name: str) -> None:
+        with callee(cluster) as tx:
+            tx.enlist(stock).append(name)
+
+    with refused(cluster) as tx:
+        tx.enlist(orders).execute(lock)
+        tx.enlist(orders).add(Order(name="audit"))
+        reserve("under the lock")
+        tx.enlist(orders).execute(unlock)
+    with cluster.transaction(timeout=60) as tx:
+        reserve("before the lock")
+        tx.enlist(orders).execute(lock)
+        tx.enlist(orders).execute(unlock)
+    assert (postgres.rows(), stock.rows) == ([], ["before the lock"])
+
+
+def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.Cluster, db: Either) -> None:
+    orders, (lock, unlock) = db.register(cluster, db.make()), statements(db)
+    with refused(cluster) as tx:
+        sql(tx.enlist(orders), lock)
+        sql(tx.enlist(orders), INSERT, "a")
+        sql(tx.enlist(orders), unlock)
+    with cluster.transaction(timeout=60) as tx:
+        sql(tx.enlist(orders), INSERT, "b")
+    assert (db.rows(), is_locked(db)) == (["b"], False)
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT release_lock FROM door",
+        "SELECT 'pg_advisory_unlock(1)' /* RELEASE_LOCK(1) */ -- GET_LOCK(1)",
+    ],
+)
+def test_similar_statements_are_not_mistaken_for_session_level_locks(statement: str) -> None:
+    assert LockStatement.parse(statement) is None

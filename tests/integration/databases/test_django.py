@@ -1,0 +1,986 @@
+"""Django's ORM in transactions, with real PostgreSQL and MariaDB servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import io
+import os
+import queue
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context, copy_context
+from typing import Any
+
+import django
+import pymysql
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django import test as django_test
+from django.conf import settings
+from django.core.handlers.base import BaseHandler
+from django.db import (
+    IntegrityError,
+    OperationalError,
+    close_old_connections,
+    connection,
+    connections,
+    transaction,
+)
+from django.db.backends.postgresql import psycopg_any
+from django.db.backends.signals import connection_created
+from django.http import HttpResponse
+
+import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.contrib.django import TransactionMiddleware, lock
+from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
+from coordlib.databases.django.internals import Connection
+from coordlib.databases.django.resource import Django
+from coordlib.errors import ConfigError, TransactionAborted, UsageError
+from coordlib.txn.branches import Finish
+from tests.integration.conftest import Clock
+from tests.support.programs import pause, until
+
+pytestmark = pytest.mark.usefixtures("patient")
+
+Register = Callable[..., Django]
+
+only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+needs_pool = pytest.mark.skipif(
+    django.VERSION < (5, 1) or not psycopg_any.is_psycopg3, reason="the pool needs Django 5.1 and psycopg 3"
+)
+
+
+@pytest.fixture(scope="module", params=["postgresql", "mariadb"])
+def database(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """An entry for DATABASES."""
+    if not settings.configured:
+        settings.configure(LOGGING_CONFIG=None, TIME_ZONE="UTC")
+    django.setup()
+    server = request.getfixturevalue(f"{request.param}_server")
+    if request.param == "postgresql":
+        engine = "django.db.backends.postgresql"
+        return {"ENGINE": engine, "NAME": "postgres", "USER": "coordlib", "HOST": str(server.directory)}
+    pymysql.install_as_MySQLdb()
+    with pymysql.connect(**server.options()) as admin:
+        admin.cursor().execute("CREATE DATABASE IF NOT EXISTS django")
+    return {
+        "ENGINE": "django.db.backends.mysql",
+        "NAME": "django",
+        "USER": "root",
+        "HOST": str(server.socket),
+        "OPTIONS": {"ssl_disabled": True},
+    }
+
+
+@pytest.fixture
+def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Register]:
+    """Add an alias with these settings, and register it. Its table is empty."""
+    before, resources = dict(connections.settings), []
+
+    def forget(alias: str) -> None:
+        with contextlib.suppress(AttributeError):
+            del connections[alias]
+
+    def register(alias: str = "default", **changes: Any) -> Django:
+        connections.settings[alias] = connections.configure_settings({"default": database | changes})[
+            "default"
+        ]
+        forget(alias)
+        resources.append(cluster.resource(Django(alias=alias, is_durable=False)))
+        run("CREATE TABLE IF NOT EXISTS django_row (name VARCHAR(99) PRIMARY KEY)", alias=alias)
+        run("DELETE FROM django_row", alias=alias)
+        return resources[-1]
+
+    yield register
+    cluster.close()
+    for resource in resources:
+        assert resource.prepared() == []
+        resource.close()
+        connections[resource.alias].close()
+        getattr(connections[resource.alias], "close_pool", tuple)()
+        forget(resource.alias)
+    connections.settings.clear()
+    connections.settings.update(before)
+
+
+def run(sql: str, *parameters: object, alias: str = "default") -> list[Any]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql, parameters)
+        return [row[0] for row in cursor.fetchall()] if cursor.description else []
+
+
+def add(name: str, alias: str = "default") -> None:
+    with transaction.mark_for_rollback_on_error(alias):  # as `Model.save` does
+        run("INSERT INTO django_row VALUES (%s)", name, alias=alias)
+
+
+def rows() -> list[str]:
+    return run("SELECT name FROM django_row ORDER BY name")
+
+
+def in_thread(function: Callable[[], object]) -> Any:
+    """Call it in another thread with a copy of this context, as a web server does."""
+
+    def call() -> object:
+        try:
+            return function()
+        finally:
+            Context().run(connections.close_all)
+
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(copy_context().run, call).result()
+
+
+@pytest.mark.parametrize("has_two_phases", [False, True])
+def test_the_orm_takes_part_by_itself(
+    cluster: coordlib.Cluster, register: Register, has_two_phases: bool
+) -> None:
+    """On the thread's own connection, whether that is open or not. Afterwards it is in autocommit mode again."""
+    register()
+    own = connections["default"]
+    own.close()
+    with pytest.raises(RuntimeError), cluster.transaction():
+        add("rolled back")
+        raise RuntimeError
+    with cluster.transaction():
+        add("committed")
+        assert connections["default"] is own
+        if has_two_phases:
+            cluster.map("m")["k"] = 1
+    assert connections["default"] is own
+    assert connection.get_autocommit() and not connection.in_atomic_block
+    assert rows() == ["committed"]
+
+
+def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    heard: list[object] = []
+
+    def work() -> None:
+        transaction.on_commit(lambda: heard.append((rows(), cluster.map("m")["k"])))
+        with transaction.atomic():
+            add("kept")
+        with pytest.raises(IntegrityError), transaction.atomic():
+            transaction.on_commit(lambda: heard.append("undone"))
+            add("undone")
+            add("kept")
+        with pytest.raises(RuntimeError, match="durable"), transaction.atomic(durable=True):
+            pass
+        with pytest.raises(transaction.TransactionManagementError):
+            transaction.commit()
+        cluster.map("m")["k"] = 1
+
+    with pytest.raises(TransactionAborted), cluster.transaction() as tx:
+        work()
+        tx.doom()
+    assert (heard, rows()) == ([], [])
+    with cluster.transaction():
+        work()
+        assert heard == []
+    assert heard == [(["kept"], 1)]
+
+
+def _close() -> None:
+    connection.close()
+
+
+def _ignore_an_error() -> None:
+    with pytest.raises(IntegrityError):
+        add("a")
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [_ignore_an_error, lambda: transaction.set_rollback(True), _close],
+)
+def test_a_transaction_that_django_would_roll_back_is_aborted(
+    cluster: coordlib.Cluster, register: Register, spoil: Callable[[], None]
+) -> None:
+    register()
+    with pytest.raises(TransactionAborted), cluster.transaction():
+        add("a")
+        spoil()
+    add("later")
+    assert rows() == ["later"]
+
+
+@only_postgresql
+def test_a_deferred_constraint_raises_the_error_of_django(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    run("CREATE TABLE IF NOT EXISTS django_deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
+    with pytest.raises(IntegrityError), cluster.transaction():
+        run("INSERT INTO django_deferred VALUES (1), (1)")
+        cluster.map("m")["k"] = 1
+    assert "k" not in cluster.map("m")
+
+
+def test_several_aliases_commit_together(cluster: coordlib.Cluster, register: Register) -> None:
+    register(), register("other")
+    with pytest.raises(TransactionAborted), cluster.transaction():
+        add("a", "other")
+        transaction.set_rollback(True)
+    with cluster.transaction() as tx:
+        connections.all()
+        assert not tx.gtid
+        add("b")
+        add("c", "other")
+    assert rows() == ["b", "c"]
+
+
+def test_a_statement_never_runs_on_another_connection_than_that_of_its_thread(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Only that one has the state of the request, such as its search path."""
+    register()
+    with pytest.raises(RuntimeError), connection.cursor() as kept, cluster.transaction():
+        kept.execute("INSERT INTO django_row VALUES ('a')")
+        with pytest.raises(UsageError, match="on another thread"):
+            in_thread(lambda: add("b"))
+        with pytest.raises(UsageError, match="second alias"), cluster.transaction(propagation="requires_new"):
+            add("new")
+        with pytest.raises(UsageError, match="in use by another transaction"):
+            Context().run(kept.execute, "SELECT 1")
+        assert rows() == ["a"]
+        late = copy_context()
+        raise RuntimeError
+    with pytest.raises(UsageError, match="has ended"):
+        late.run(add, "late")
+    assert rows() == []
+
+
+def test_independent_work_can_use_a_second_alias_or_come_first(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(), register("audit")
+    with pytest.raises(RuntimeError), cluster.transaction():
+        with cluster.transaction(propagation="requires_new"):
+            add("first")
+        add("undone")
+        with cluster.transaction(propagation="requires_new"):
+            add("audited", "audit")
+        raise RuntimeError
+    assert rows() == ["audited", "first"]
+
+
+def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, register: Register) -> None:
+    """Building a query looks the connection up. Blocks and hooks from before the first statement still count."""
+    register()
+    connection.close()
+    heard: list[object] = []
+    with cluster.transaction():
+        transaction.on_commit(lambda: heard.append(rows()))
+        with transaction.atomic(savepoint=False):
+            assert connection.connection is None
+            add("a")
+    connection.close()
+    with cluster.transaction():
+        assert connection.vendor
+        cluster.map("m")["k"] = 1
+    assert (heard, connection.connection, connection.in_atomic_block) == ([["a"]], None, False)
+
+
+def test_a_write_in_a_transaction_of_another_handle_is_refused(register: Register) -> None:
+    register()
+    with coordlib.local() as other, other.transaction():
+        with pytest.raises(UsageError, match="COORDLIB_HANDLE"):
+            add("a")
+        assert rows() == []
+
+
+def test_a_block_of_atomic_around_the_transaction_is_refused(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    with (
+        transaction.atomic(),
+        pytest.raises(UsageError, match="begin the transaction"),
+        cluster.transaction(),
+    ):
+        add("a")
+    other = register("other")
+    with pytest.raises(UsageError, match="only in the current transaction"), cluster.transaction() as tx:
+        contextvars.Context().run(tx.enlist, other)
+
+
+def serve(view: Callable[[], object]) -> None:
+    """Call a view as Django does, inside the blocks of ATOMIC_REQUESTS."""
+    BaseHandler().make_view_atomic(view)()
+
+
+@pytest.mark.parametrize("before", ["", "SELECT COUNT(*) FROM django_row", "SET NAMES 'utf8'"])
+def test_a_transaction_takes_over_from_atomic_requests(
+    cluster: coordlib.Cluster, register: Register, before: str
+) -> None:
+    """The rest of the request is atomic again, and keeps its own hooks."""
+    register(ATOMIC_REQUESTS=True)
+    own, heard = connection.connection, []
+
+    def view() -> None:
+        if before:
+            run(before)
+        transaction.on_commit(lambda: heard.append("request"))
+        with pytest.raises(TransactionAborted), cluster.transaction() as tx:
+            add("aborted")
+            tx.doom()
+        with cluster.transaction():
+            add("committed")
+            assert connection.connection is own
+            transaction.on_commit(lambda: heard.append("transaction"))
+            cluster.map("m")["k"] = 1
+        add("undone")
+        raise RuntimeError
+
+    with pytest.raises(RuntimeError):
+        serve(view)
+    assert (rows(), heard, connection.get_autocommit()) == (["committed"], ["transaction"], True)
+
+
+def test_a_request_that_is_marked_for_rollback_without_a_lookup_aborts_its_transaction(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """This is how Django REST framework handles a ValidationError."""
+
+    @cluster.transactional
+    def view() -> None:
+        cluster.map("m")["k"] = 1
+        for each in connections.all(initialized_only=True):
+            if each.in_atomic_block:
+                each.set_rollback(True)
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(TransactionAborted, match="marked for rollback"):
+        serve(view)
+    assert "k" not in cluster.map("m")
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_the_writes_of_hooks_do_not_depend_on_the_rest_of_an_atomic_request(
+    cluster: coordlib.Cluster, register: Register, is_committed: bool
+) -> None:
+    def view() -> None:
+        with contextlib.suppress(TransactionAborted), cluster.transaction() as tx:
+            add("body")
+            for hook in (
+                lambda: add("hook"),
+                lambda: add("hook"),
+                cluster.transactional(lambda: add("last")),
+            ):
+                (tx.on_commit if is_committed else tx.on_abort)(hook)
+            if not is_committed:
+                tx.doom()
+        add("undone")
+        raise RuntimeError
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(RuntimeError):
+        serve(view)
+    assert rows() == ["body"] * is_committed + ["hook", "last"]
+    assert connection.get_autocommit()
+
+
+def _write_unseen() -> None:
+    connection.connection.cursor().execute("INSERT INTO django_row VALUES ('unseen')")
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "before",
+    [
+        lambda: add("written"),
+        _write_unseen,
+        lambda: run("SELECT name FROM django_row FOR SHARE"),
+        lambda: run("SET LOCAL search_path = public"),
+        lambda: run("SELECT set_config('shop.tenant', name, true) FROM django_row"),
+        lambda: run("SELECT pg_advisory_xact_lock(1)"),
+        lambda: transaction.set_rollback(True),
+    ],
+)
+def test_a_request_that_has_done_more_than_read_is_not_taken_over(
+    cluster: coordlib.Cluster, register: Register, before: Callable[[], object]
+) -> None:
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(UsageError, match="non_atomic_requests"):
+        serve(lambda: (before(), cluster.transactional(add)("a")))
+    serve(lambda: cluster.transactional(add)("next"))
+    assert rows() == ["next"]
+
+
+@only_postgresql
+def test_a_request_with_an_open_cursor_is_not_taken_over(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Ending its transaction would close the cursor of `QuerySet.iterator()` halfway through the loop."""
+
+    def view() -> None:
+        with connection.chunked_cursor() as cursor:
+            cursor.execute("SELECT name FROM django_row")
+            cluster.transactional(add)("a")
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(UsageError, match="iterator"):
+        serve(view)
+    assert rows() == []
+
+
+@only_postgresql
+@pytest.mark.parametrize("app", ["cacheops", "cachalot.apps.CachalotConfig"])
+def test_a_query_cache_that_cannot_see_the_transaction_is_refused(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch, app: str
+) -> None:
+    register()
+    monkeypatch.setattr(settings, "INSTALLED_APPS", [app])
+    with pytest.raises(coordlib.ConfigError, match="INSTALLED_APPS"):
+        cluster.transactional(add)("a")
+    assert rows() == []
+
+
+def test_a_snapshot_or_a_block_of_the_application_is_not_taken_over(
+    cluster: coordlib.Cluster, register: Register, database: dict[str, Any]
+) -> None:
+    level = "repeatable read" if "OPTIONS" in database else psycopg_any.IsolationLevel.REPEATABLE_READ
+    register(ATOMIC_REQUESTS=True, OPTIONS={**database.get("OPTIONS", {}), "isolation_level": level})
+    with pytest.raises(UsageError, match="snapshot"):
+        serve(lambda: (rows(), cluster.transactional(add)("a")))
+    for view in (
+        transaction.atomic(),
+        lambda view: transaction.non_atomic_requests(transaction.atomic(view)),
+    ):
+        with pytest.raises(UsageError, match="begin the transaction first"):
+            serve(view(lambda: cluster.transactional(add)("a")))
+    assert rows() == []
+
+
+@only_postgresql
+def test_a_conflict_is_raised_unless_the_application_allows_retries(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    conflicts = [coordlib.TransactionConflict("second"), coordlib.TransactionConflict("first")]
+
+    def work() -> None:
+        add("a")
+        if conflicts:
+            raise conflicts.pop()
+
+    with pytest.raises(coordlib.TransactionConflict, match="retries=3"):
+        cluster.transactional(work)()
+    cluster.transactional(retries=1)(work)()
+    assert rows() == ["a"]
+
+
+# --- locks ------------------------------------------------------------------------------------------------
+
+
+def _enter(lock: Any) -> None:
+    with lock:
+        pass
+
+
+async def _enter_async() -> None:
+    async with coordlib.AsyncCluster.local() as cluster, cluster.lock("a"):
+        pass
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda cluster: _enter(cluster.lock("a")),
+        lambda cluster: _enter(cluster.rlock("a")),
+        lambda cluster: _enter(cluster.semaphore("a", 2)),
+        lambda cluster: _enter(cluster.rwlock("a").write()),
+        lambda cluster: _enter(cluster.multilock(["a", "b"])),
+        lambda cluster: _enter(cluster.try_lock("a")),
+        lambda cluster: cluster.locked("a")(rows)(),
+        lambda cluster: cluster.locked("a", if_held="skip")(rows)(),
+        lambda cluster: ((lock := cluster.lock("a")).acquire(), lock.release()),
+        lambda cluster: async_to_sync(_enter_async)(),
+    ],
+)
+def test_a_lock_that_ends_inside_atomic_gives_a_warning(
+    cluster: coordlib.Cluster, register: Register, use: Callable[[coordlib.Cluster], object]
+) -> None:
+    register()
+    use(cluster)
+    with transaction.atomic(), pytest.warns(RuntimeWarning, match="would pass on before"):
+        use(cluster)
+
+
+@only_postgresql
+def test_the_warning_points_at_the_application(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    with transaction.atomic(), pytest.warns(RuntimeWarning) as caught:
+        _enter(cluster.lock("a"))
+    assert caught[0].filename == __file__
+
+
+@only_postgresql
+def test_the_lock_for_django_is_refused_inside_atomic_and_the_remedies_work(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    resource = register(ATOMIC_REQUESTS=True)
+    with django_test.override_settings(COORDLIB_HANDLE=cluster):
+        account = lock("account")
+
+    def in_a_transaction() -> None:
+        with cluster.transaction():
+            with transaction.atomic(), account:
+                add("a")
+            assert account.locked()
+
+    def outside() -> None:
+        with account, transaction.atomic():
+            add("b")
+
+    serve(in_a_transaction)
+    serve(transaction.non_atomic_requests(outside))
+    blocks = django_test.TestCase._enter_atomics()
+    _enter(account)
+    django_test.TestCase._rollback_atomics(blocks)
+    resource.close()  # it does not depend on the registration
+    for view in (lambda: _enter(account), account.acquire, in_a_transaction):
+        with pytest.raises(UsageError, match="non_atomic_requests"):
+            serve(view)
+    assert rows() == ["a", "b"]
+
+
+# --- connections ------------------------------------------------------------------------------------------
+
+
+def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    blocks = django_test.TestCase._enter_atomics()
+    add("fixture")
+    with cluster.transaction():
+        add("a")
+        cluster.map("m")["k"] = 1
+    with pytest.raises(TransactionAborted), cluster.transaction():
+        add("b")
+        _ignore_an_error()
+    assert rows() == ["a", "fixture"]
+    django_test.TestCase._rollback_atomics(blocks)
+    assert rows() == []
+
+
+def test_copy_and_callproc_on_an_earlier_cursor_join_the_transaction(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Django's `execute_wrappers` do not see these two methods."""
+    register()
+    is_postgresql = connection.vendor == "postgresql"
+    if not is_postgresql:
+        run("CREATE OR REPLACE PROCEDURE add_row(name TEXT) INSERT INTO django_row VALUES (name)")
+    with connection.cursor() as cursor:
+        for name in "rolled back", "kept":
+            with contextlib.suppress(KeyError), cluster.transaction():
+                if is_postgresql and not psycopg_any.is_psycopg3:
+                    cursor.copy_from(io.StringIO(name), "django_row")
+                elif is_postgresql:
+                    with cursor.copy("COPY django_row FROM STDIN") as copy:
+                        copy.write_row([name])
+                else:
+                    cursor.callproc("add_row", [name])
+                if name == "rolled back":
+                    raise KeyError
+    assert rows() == ["kept"]
+
+
+def test_a_persistent_connection_is_kept_and_discarded_if_it_was_lost(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(CONN_MAX_AGE=None)
+    is_postgresql, first = connection.vendor == "postgresql", connection.connection
+    with cluster.transaction():
+        add("a")
+        cluster.map("m")["k"] = 1
+    close_old_connections()
+    assert connection.connection is first
+    (number,) = run("SELECT pg_backend_pid()" if is_postgresql else "SELECT CONNECTION_ID()")
+    in_thread(lambda: run("SELECT pg_terminate_backend(%s, 60000)" if is_postgresql else "KILL %s", number))
+    with pytest.raises(OperationalError):  # a new one would lack the state of the request
+        cluster.transactional(add)("lost")
+    cluster.transactional(add)("b")
+    assert rows() == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_connecting_to_a_server_that_never_answers_ends(
+    cluster: coordlib.Cluster, register: Register, silent_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    register()
+    connection.close()
+    with monkeypatch.context() as patch:
+        patch.setitem(connection.settings_dict, "HOST", "127.0.0.1")
+        patch.setitem(connection.settings_dict, "PORT", silent_port)
+        with pytest.raises(OperationalError), cluster.transaction(timeout=600):
+            add("a")
+
+
+@pytest.mark.slow
+@only_postgresql
+@pytest.mark.parametrize("has_pool", [False, pytest.param(True, marks=needs_pool)])
+def test_the_health_check_of_a_frozen_connection_ends(
+    cluster: coordlib.Cluster, register: Register, has_pool: bool
+) -> None:
+    options = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}} if has_pool else {"CONN_MAX_AGE": None}
+    register(CONN_HEALTH_CHECKS=True, **options)
+    (process,) = run("SELECT pg_backend_pid()")
+    close_old_connections()
+    pause(process)
+    try:
+        cluster.transactional(timeout=60)(add)("a")
+    finally:
+        os.kill(process, signal.SIGCONT)
+    assert rows() == ["a"]
+
+
+def test_setting_up_a_new_connection_ends_if_the_server_stops_answering(
+    cluster: coordlib.Cluster, register: Register, clock: Clock
+) -> None:
+    def hang(**_: object) -> None:
+        clock.now += 100
+        run(f"SELECT {'pg_sleep' if connection.vendor == 'postgresql' else 'SLEEP'}(600)")
+
+    register()
+    connection.close()
+    connection_created.connect(hang)
+    try:
+        with pytest.raises(OperationalError), cluster.transaction():
+            add("a")
+    finally:
+        connection_created.disconnect(hang)
+
+
+def test_a_statement_ends_at_the_deadline(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    with pytest.raises((OperationalError, TransactionAborted)), cluster.transaction(timeout=0.2):
+        run(f"SELECT {'pg_sleep' if connection.vendor == 'postgresql' else 'SLEEP'}(600)")
+    add("later")
+
+
+@needs_pool
+@only_postgresql
+def test_a_pool_of_one_connection_is_enough(cluster: coordlib.Cluster, register: Register) -> None:
+    register(OPTIONS={"pool": {"min_size": 1, "max_size": 1}})
+    for name in "abc":
+        with cluster.transaction():
+            add(name)
+            cluster.map("m")[name] = 1
+        close_old_connections()
+    with pytest.raises(TransactionAborted), cluster.transaction():
+        add("d")
+        connection.close()
+    assert rows() == ["a", "b", "c"]
+
+
+def test_a_service_keeps_its_branch_between_calls(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    branches = []
+
+    @cluster.participant("rows")
+    class Rows:
+        def add(self, name: str) -> list[str]:
+            add(name)
+            branches.append(connections["default"])
+            return rows()
+
+    cluster.host_services()
+    with pytest.raises(RuntimeError), cluster.transaction():
+        assert [cluster.service("rows").add(name) for name in "ab"] == [["a"], ["a", "b"]]
+        raise RuntimeError
+    assert rows() == []
+    assert branches[0].connection is None
+
+
+@only_postgresql
+def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, register: Register) -> None:
+    resource = register()
+    with pytest.raises(RuntimeError), cluster.transaction() as tx:
+        add("a")
+        (participant,) = tx._scope.work.participants
+        participant.prepare(0).run()  # type: ignore[union-attr]
+        (found,) = resource.prepared()
+        assert resource.finish(found, False) is Finish.DONE
+        raise RuntimeError
+    assert rows() == []
+
+
+@only_postgresql
+@pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
+def test_a_coroutine_uses_the_orm_and_its_hooks_through_sync_to_async(register: Register, kind: Any) -> None:
+    register().close()
+    heard: list[object] = []
+
+    def work() -> None:
+        add("a")
+        transaction.on_commit(lambda: heard.append((rows(), threading.current_thread())))
+
+    async def view() -> None:
+        cluster = kind.local()
+        resource = Django(is_durable=False)
+        with contextlib.closing(resource):
+            if kind is coordlib.AsyncCluster:
+                cluster.resource(resource)
+            else:
+                cluster.resource(resource)
+                with pytest.raises(UsageError, match="async with"), cluster.transaction():
+                    await sync_to_async(work)()
+            async with cluster.transaction():
+                await sync_to_async(work)()
+            await (cluster.close() or asyncio.sleep(0))
+
+    async_to_sync(view)()
+    assert heard == [(["a"], threading.current_thread())]
+
+
+def test_an_interrupted_commit_does_not_keep_the_connection(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*_: object) -> bytes:
+        raise KeyboardInterrupt
+
+    resource = register()
+    monkeypatch.setattr("coordlib.txn.commit._decide_body", interrupted)
+    with pytest.raises(KeyboardInterrupt), cluster.transaction():
+        add("interrupted")
+        cluster.map("m")["k"] = 1
+    add("later")
+    until(lambda: not resource.prepared())
+    assert rows() == ["later"]
+
+
+@only_postgresql
+def test_a_database_that_cannot_prepare_is_refused_in_a_transaction(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    connections.settings["notes"] = connections.configure_settings(
+        {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+    )["default"]
+    with contextlib.closing(cluster.resource(Django(alias="notes"))) as notes:
+        assert notes.name == "notes::memory:"  # it has no HOST and no PORT
+        with pytest.raises(ConfigError, match="COORDLIB_DATABASES"), cluster.transaction():
+            run("SELECT 1", alias="notes")
+        with pytest.raises(UsageError, match="registered already"):
+            cluster.resource(Django("again", alias="notes"))
+    with pytest.raises(UsageError, match="is None"), cluster.transaction() as tx:
+        tx.enlist(register(), using=None)
+
+
+def _reserve(request: Any) -> HttpResponse:
+    """A view, as ATOMIC_REQUESTS runs it."""
+    with transaction.atomic():
+        add(request.GET["name"])
+        transaction.on_commit(lambda: request.heard.append(rows()))
+    return HttpResponse()
+
+
+@pytest.mark.parametrize("max_age", [0, None])
+def test_the_middleware_lets_the_orm_take_part(
+    cluster: coordlib.Cluster, register: Register, max_age: int | None
+) -> None:
+    """The thread serves other requests while its branches are prepared."""
+    register(CONN_MAX_AGE=max_age).close()
+    heard: list[object] = []
+    with coordlib.local() as other:
+        databases = {"default": {"name": "rows", "is_durable": False}}
+        with django_test.override_settings(COORDLIB_HANDLE=other, COORDLIB_DATABASES=databases):
+            TransactionMiddleware(_reserve)
+            middleware = TransactionMiddleware(_reserve)
+
+        def serve(name: str, header: str) -> str:
+            request = django_test.RequestFactory().get("/", {"name": name}, headers={HEADER: header})
+            request.heard = heard
+            response = middleware(request)
+            close_old_connections()
+            assert name not in rows()
+            return str(response[VOTE_HEADER])
+
+        def call(name: str) -> None:
+            with other.export_transaction("GET") as exported:
+                exported.receive(Context().run(serve, name, exported.header))
+
+        with contextlib.closing(other._node.component(Coordinator).agent.resources["rows"]), other:  # type: ignore[type-var]
+            with pytest.raises(RuntimeError), other.transaction():
+                call("rolled-back")
+                raise RuntimeError
+            with other.transaction(), independent_calls():
+                call("a")
+                call("b")
+                assert heard == []
+    assert rows() == ["a", "b"]
+    assert len(heard) == 2
+
+
+def test_a_callee_whose_writes_atomic_requests_rolls_back_votes_no(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    """Django also marks the request when the view catches a database error. The response can still be a success."""
+
+    def call(work: Callable[[], object]) -> None:
+        def get_response(request: object) -> HttpResponse:
+            serve(lambda: (work(), transaction.set_rollback(True)))
+            return HttpResponse(status=201)
+
+        with django_test.override_settings(COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}):
+            middleware = TransactionMiddleware(get_response)
+        with cluster.transaction(), cluster.export_transaction("GET") as exported:
+            request = django_test.RequestFactory().get("/", headers={HEADER: exported.header})
+            exported.receive(Context().run(middleware, request)[VOTE_HEADER])
+
+    register(ATOMIC_REQUESTS=True)
+    call(rows)
+    with pytest.raises(TransactionAborted, match="set_rollback"):
+        call(lambda: add("a"))
+    assert rows() == []
+
+
+# --- advisory locks ---------------------------------------------------------------------------------------
+
+ADVISORY_LOCKS = "SELECT objid FROM pg_locks WHERE locktype = 'advisory'"
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "unlock",
+    [
+        lambda cursor: cursor.execute("SELECT pg_advisory_unlock(7)"),
+        lambda cursor: cursor.execute("SELECT pg_advisory_unlock(%(key)s)", {"key": 7}),
+        lambda cursor: cursor.execute(
+            psycopg_any.sql.SQL("SELECT pg_advisory_unlock({})").format(psycopg_any.sql.Literal(7))
+        ),
+        lambda cursor: cursor.callproc("pg_advisory_unlock", [7]),
+    ],
+    ids=["literal", "parameter", "composed", "callproc"],
+)
+def test_an_advisory_lock_around_atomic_is_kept_until_the_commit(
+    cluster: coordlib.Cluster, register: Register, unlock: Callable[[Any], object]
+) -> None:
+    register()
+    with cluster.transaction(timeout=60), connection.cursor() as cursor:
+        run("SELECT pg_advisory_lock(7)")
+        with transaction.atomic():
+            add("a")
+        unlock(cursor)
+        assert cursor.fetchone() == (True,)
+        assert run(ADVISORY_LOCKS) == [7]
+        cluster.map("m")["k"] = 1
+    assert (rows(), run(ADVISORY_LOCKS)) == (["a"], [])
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_an_advisory_lock_on_another_connection_cannot_protect_a_write(
+    cluster: coordlib.Cluster, register: Register, is_copy: bool
+) -> None:
+    register()
+    register("locks")
+    with (
+        contextlib.closing(connection.copy() if is_copy else connections["locks"]) as other,
+        pytest.raises(TransactionAborted, match="advisory lock"),
+        cluster.transaction(timeout=60),
+        other.cursor() as cursor,
+    ):
+        cursor.execute("SELECT pg_advisory_lock(7)")
+        add("a")
+        cursor.execute("SELECT pg_advisory_unlock(7)")
+    assert (rows(), run(ADVISORY_LOCKS)) == ([], [])
+
+
+@only_postgresql
+@pytest.mark.parametrize("fail", [lambda: run("SELECT 1 / 0"), lambda: transaction.set_rollback(True)])
+def test_an_advisory_lock_is_freed_even_if_a_failed_transaction_cannot_unlock_it(
+    cluster: coordlib.Cluster, register: Register, fail: Callable[[], object]
+) -> None:
+    register(CONN_MAX_AGE=None)
+    with pytest.raises(django.db.Error), cluster.transaction(timeout=60):
+        run("SELECT pg_advisory_lock(7)")
+        try:
+            fail()
+        finally:
+            run("SELECT pg_advisory_unlock(7)")
+    until(lambda: not run(ADVISORY_LOCKS))
+
+
+def read_session() -> int:
+    return int(
+        run("SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()")[0]
+    )
+
+
+def kill_session(session: int) -> None:
+    run("SELECT pg_terminate_backend(%s, 60000)" if connection.vendor == "postgresql" else "KILL %s", session)
+
+
+@pytest.mark.parametrize("kind", ["consumer", "projection", "watch", "service"])
+def test_a_callback_replaces_a_persistent_connection_that_was_lost(
+    cluster: coordlib.Cluster, register: Register, kind: str
+) -> None:
+    register(CONN_MAX_AGE=None)
+    sessions: queue.SimpleQueue[int] = queue.SimpleQueue()
+
+    def callback(_: object = None) -> None:
+        session = read_session()
+        stack.callback(Connection.of_thread("default").discard)
+        sessions.put(session)
+
+    @cluster.participant("service")
+    class Service:
+        def notify(self) -> None:
+            callback()
+
+    cluster.host_services()
+    with contextlib.ExitStack() as stack, contextlib.ExitStack() as workers:
+        if kind == "consumer":
+            workers.enter_context(cluster.consumer_group("group", {"Paid": callback}, attempts=1))
+        elif kind == "projection":
+            workers.enter_context(cluster.projection("view", {"Paid": callback}))
+        elif kind == "watch":
+            workers.enter_context(cluster.map("paid").watch(on_change=callback))
+        for number in range(3):
+            cluster.stream("order").append(("Paid", {}))
+            cluster.map("paid")["order"] = number
+            if kind == "service":
+                cluster.service("service").notify()
+            kill_session(sessions.get(timeout=30))
+
+
+def test_an_async_consumer_replaces_a_connection_that_was_lost(register: Register) -> None:
+    register()
+
+    async def main() -> None:
+        async def handle(_: object) -> None:
+            session = await sync_to_async(read_session, thread_sensitive=False, executor=orm_thread)()
+            in_thread(lambda: Context().run(kill_session, session))
+
+        async with (
+            coordlib.AsyncCluster.local() as cluster,
+            cluster.consumer_group("group", {"Paid": handle}, attempts=1) as group,
+        ):
+            appended = await cluster.stream("order").append([("Paid", {}), ("Paid", {})])
+            assert await group.wait(appended.position, timeout=30)
+            assert await group.parked() == []
+
+    with ThreadPoolExecutor(1) as orm_thread:
+        asyncio.run(main())
+        orm_thread.submit(connections.close_all).result()
+
+
+@only_postgresql
+@needs_pool
+def test_a_consumer_returns_its_connection_to_the_pool(cluster: coordlib.Cluster, register: Register) -> None:
+    register(OPTIONS={"pool": {"min_size": 1, "max_size": 1}})
+    connection.close()
+    with cluster.consumer_group("group", {"Paid": lambda _: add("a")}) as group:
+        assert group.wait(cluster.stream("order").append(("Paid", {})).position, timeout=30)
+        assert rows() == ["a"]

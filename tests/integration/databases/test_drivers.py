@@ -1,0 +1,186 @@
+"""psycopg2, connections that a tracing library has wrapped, and servers that refuse some functions."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import psycopg
+import psycopg2
+import psycopg2.extras
+import pymysql
+import pytest
+import wrapt
+
+from coordlib.databases.orm import make_adapter
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.txn.branches import BranchFailed, Finish, Vote
+from tests.integration.conftest import running
+from tests.support.databases import INSERT, Either, Postgres, names, opened, sql
+
+DRIVERS: dict[str, Any] = {"psycopg": psycopg, "psycopg2": psycopg2}
+
+
+def adapter_for(db: Either, driver: str, connect: Any) -> Any:
+    return db.stack.enter_context(closing(opened(make_adapter(driver, "orders", connect, is_durable=False))))
+
+
+# -- psycopg2
+
+
+@pytest.mark.parametrize("method", ["enlist", "enlist_managed"])
+@pytest.mark.parametrize(
+    "steps", ["rollback", "commit_one_phase", "prepare commit", "prepare rollback", "prepare detach commit"]
+)
+def test_psycopg2_is_ready_for_an_ordinary_transaction_after_a_branch(
+    postgres: Postgres, method: str, steps: str
+) -> None:
+    connect = partial(psycopg2.connect, postgres.conninfo, cursor_factory=psycopg2.extras.RealDictCursor)
+    adapter = adapter_for(postgres, "psycopg2", connect)
+    with closing(connect()) as connection:
+        connection.set_session(isolation_level="SERIALIZABLE")
+        if method == "enlist":
+            branch = adapter.enlist(connection, *names(adapter))
+        else:
+            branch, _ = adapter.enlist_managed(connection, *names(adapter), "")
+        assert sql(connection, "SHOW transaction_isolation") == [{"transaction_isolation": "serializable"}]
+        sql(connection, INSERT, "a")
+        for step in steps.split():
+            getattr(branch, step)()
+        sql(connection, INSERT, "rolled back")
+        connection.rollback()
+        assert connection.notices == []
+    assert postgres.rows() == (["a"] if "commit" in steps else [])
+
+
+@pytest.mark.parametrize("vote", ["prepare", "commit_one_phase"])
+def test_psycopg2_refuses_to_commit_until_a_failed_branch_has_ended(postgres: Postgres, vote: str) -> None:
+    connect = partial(psycopg2.connect, postgres.conninfo)
+    adapter = adapter_for(postgres, "psycopg2", connect)
+    with closing(connect()) as connection:
+        branch = adapter.enlist(connection, *names(adapter))
+        sql(
+            connection,
+            "CREATE TABLE twice (n int UNIQUE INITIALLY DEFERRED); INSERT INTO twice VALUES (1), (1)",
+        )
+        with pytest.raises(psycopg2.ProgrammingError):
+            connection.commit()
+        with pytest.raises(BranchFailed, match="duplicate key"):
+            getattr(branch, vote)()
+        sql(connection, INSERT, "a")
+        connection.commit()
+    assert postgres.rows() == ["a"]
+
+
+WITHOUT_PSYCOPG = """
+import sys
+sys.modules["psycopg"] = None
+import django.conf, django.db, sqlalchemy, coordlib
+from sqlalchemy.ext.asyncio import create_async_engine
+from coordlib.databases import AsyncSQLAlchemy, Django, SQLAlchemy
+
+host, url = sys.argv[1:]
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "coordlib", "HOST": host}
+django.conf.settings.configure(DATABASES={"default": database}, TIME_ZONE="UTC")
+with coordlib.local() as cluster:
+    first = cluster.resource(Django(is_durable=False))
+    engine = sqlalchemy.create_engine(url.replace("+psycopg", "+psycopg2"))
+    second = cluster.resource(SQLAlchemy("second", engine, is_durable=False))
+    with cluster.transaction() as tx:
+        django.db.connection.cursor().execute("INSERT INTO item VALUES ('django')")
+        tx.enlist(second).execute(sqlalchemy.text("INSERT INTO item VALUES ('sqlalchemy')"))
+    engine = create_async_engine(url.replace("+psycopg", "+asyncpg"))
+    third = AsyncSQLAlchemy("third", engine, is_durable=False)
+    third.open(first.cluster)
+    assert first.prepared() == second.prepared() == third.prepared() == []
+"""
+
+
+def test_the_orms_work_without_psycopg_3(postgres: Postgres) -> None:
+    subprocess.run(
+        [sys.executable, "-c", WITHOUT_PSYCOPG, postgres.server.directory, postgres.url],
+        check=True,
+        timeout=60,
+    )
+    assert postgres.rows() == ["django", "sqlalchemy"]
+
+
+# -- tracing
+
+
+class Traced(wrapt.ObjectProxy):  # type: ignore[type-arg]
+    """The kind of proxy that Datadog and OpenTelemetry put around a connection."""
+
+
+def test_a_traced_connection_is_lent_and_reused_and_its_failures_are_noticed(db: Either) -> None:
+    driver = "psycopg" if isinstance(db, Postgres) else "pymysql"
+    adapter = adapter_for(db, driver, lambda: Traced(db.connect()))
+    first = db.written("a", adapter)
+    first.prepare()
+    first.commit()
+    second = db.written("b", adapter)
+    assert type(second.connection) is Traced and second.connection is first.connection
+    with pytest.raises((psycopg.IntegrityError, pymysql.IntegrityError)):
+        sql(second.connection, INSERT, "a")
+    with pytest.raises(BranchFailed):
+        second.prepare()
+    assert db.rows() == ["a"]
+
+
+def test_a_prepared_branch_survives_the_closing_of_its_traced_connection(db: Either) -> None:
+    with closing(Traced(db.connect())) as connection:
+        branch = db.enlist(connection)
+        sql(connection, INSERT, "a")
+        branch.prepare()
+        branch.detach()
+    branch.commit()
+    assert db.rows() == ["a"]
+
+
+# -- managed servers
+
+
+@pytest.fixture(scope="module")
+def managed_server() -> Iterator[PostgreSQLServer]:
+    with running(PostgreSQLServer) as server:
+        with closing(Postgres(server)) as admin:
+            sql(admin.look, "CREATE ROLE shop LOGIN; GRANT ALL ON item TO shop")
+        yield server
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("is_missing", [False, True])
+@pytest.mark.parametrize(
+    ("function", "after_rollback"),
+    [
+        ("pg_current_wal_lsn", Finish.HEURISTIC_ROLLBACK),
+        ("pg_walfile_name", Finish.HEURISTIC_ROLLBACK),
+        ("pg_control_system", Finish.HAZARD),
+        ("pg_xact_status", Finish.HAZARD),
+    ],
+)
+def test_a_server_that_refuses_a_function_commits_but_proves_less(
+    managed_server: PostgreSQLServer, driver: str, is_missing: bool, function: str, after_rollback: Finish
+) -> None:
+    connect = partial(DRIVERS[driver].connect, managed_server.dsn(user="shop"))
+    with closing(Postgres(managed_server)) as db, closing(connect()) as connection:
+        if is_missing:
+            sql(db.look, f"ALTER FUNCTION {function} RENAME TO hidden")
+            db.stack.callback(sql, db.look, f"ALTER FUNCTION hidden RENAME TO {function}")
+        else:
+            sql(db.look, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
+            db.stack.callback(sql, db.look, f"GRANT EXECUTE ON FUNCTION {function} TO PUBLIC")
+        adapter = adapter_for(db, driver, connect)
+        for name, commit, expected in ("a", True, Finish.HAZARD), ("b", False, after_rollback):
+            sql(connection, INSERT, name)  # the refusal must not spoil a transaction that has already begun
+            branch, _ = adapter.enlist_managed(connection, *names(adapter), "")
+            assert branch.prepare() is Vote.YES
+            branch.detach()
+            (found,) = adapter.prepared()
+            assert adapter.finish(found, commit) is Finish.DONE
+            assert adapter.finish(found, True) is expected
+        assert db.rows() == ["a"]

@@ -1,0 +1,405 @@
+"""MariaDB as a resource, with a real server."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from pathlib import Path
+from typing import Any
+
+import pymysql
+import pytest
+from pymysql.cursors import DictCursor, SSCursor
+
+from coordlib.databases.mariadb.resource import MARKER_TABLE, MariaDB
+from coordlib.errors import ConfigError
+from coordlib.testing.databases import MariaDBServer
+from coordlib.txn.branches import (
+    BranchFailed,
+    BranchHeuristic,
+    BranchUnknown,
+    Finish,
+    PreparedBranch,
+    ResourceBusy,
+    Vote,
+)
+from coordlib.txn.gtid import BranchName, join_gtid, node_tag
+from tests.integration.conftest import Clock, stopped
+from tests.support.databases import INSERT, Maria, names, opened, sql, when_free
+
+GALERA = Path("/usr/lib/galera/libgalera_smm.so")
+
+
+@pytest.mark.parametrize(
+    ("statement", "vote"),
+    [
+        ("SELECT * FROM item FOR UPDATE", Vote.READ_ONLY),
+        ("UPDATE item SET name = 'y' WHERE name = 'nobody'", Vote.READ_ONLY),
+        ("SELECT name, COUNT(*) FROM item GROUP BY name ORDER BY 2", Vote.READ_ONLY),
+        ("DELETE FROM item", Vote.YES),
+        ("UPDATE item SET name = 'y'", Vote.YES),
+        ("REPLACE INTO item VALUES ('z')", Vote.YES),
+        ("INSERT INTO item SELECT 'b' FROM item", Vote.YES),
+    ],
+)
+def test_a_branch_that_only_read_ends_with_its_vote(maria: Maria, statement: str, vote: Vote) -> None:
+    """The server's counters of written rows tell it, not the statements."""
+    sql(maria.look, "INSERT INTO item VALUES ('z')")
+    branch = maria.begin()
+    sql(branch.connection, statement)
+    assert branch.prepare() is vote
+    assert len(maria.resource.prepared()) == (vote is Vote.YES)
+    branch.rollback()
+
+
+def test_a_rollback_to_an_earlier_savepoint_clears_an_error(maria: Maria) -> None:
+    """A savepoint from after the error does not."""
+    branch = maria.begin()
+    connection = branch.connection
+    for text in ("SAVEPOINT early", "INSERT INTO item VALUES ('a')"):
+        sql(connection, text)
+    with pytest.raises(pymysql.IntegrityError):
+        sql(connection, "INSERT INTO item VALUES ('a')")
+    sql(connection, "savepoint `late`")
+    sql(connection, "ROLLBACK TO SAVEPOINT late")
+    assert branch._statements.problem() is not None
+    sql(connection, "rollback work to early")
+    sql(connection, "INSERT INTO item VALUES ('b')")
+    sql(connection, "RELEASE SAVEPOINT early")
+    assert branch.prepare() is Vote.YES
+    branch.commit()
+    assert maria.rows() == ["b"]
+
+
+def test_an_error_while_an_unbuffered_cursor_fetches_rows_fails_the_branch(maria: Maria) -> None:
+    branch = maria.written()
+    cursor = branch.connection.cursor(SSCursor)
+    cursor.execute("SELECT EXP(seq) FROM seq_1_to_1000")  # overflows in row 710
+    with pytest.raises(pymysql.MySQLError, match="out of range"):
+        cursor.fetchall()
+    with pytest.raises(BranchFailed, match="out of range"):
+        branch.prepare()
+    assert maria.rows() == []
+
+
+@pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "CREATE TABLE t (i INT)", "BEGIN"])
+def test_the_server_refuses_statements_that_end_the_transaction(maria: Maria, statement: str) -> None:
+    """This counts as an error, so the branch votes NO."""
+    branch = maria.written()
+    with pytest.raises(
+        pymysql.OperationalError, match=r"XAER_RMFAIL.*: leave BEGIN, COMMIT and ROLLBACK to the block"
+    ):
+        sql(branch.connection, statement)
+    with pytest.raises(BranchFailed):
+        branch.prepare()
+    assert maria.rows() == []
+
+
+def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
+    """The error counts as a conflict: the transaction may succeed the next time."""
+    sql(maria.look, "INSERT INTO item VALUES ('a'), ('b')")
+    branches = [maria.begin(), maria.begin()]
+    errors: dict[int, pymysql.MySQLError] = {}
+    for branch, name in zip(branches, "ab", strict=True):
+        sql(branch.connection, "DELETE FROM item WHERE name = %s", name)
+
+    def other(position: int, name: str) -> None:
+        try:
+            sql(branches[position].connection, "DELETE FROM item WHERE name = %s", name)
+        except pymysql.MySQLError as exc:
+            errors[position] = exc
+
+    threads = [threading.Thread(target=other, args=pair) for pair in ((0, "b"), (1, "a"))]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    ((victim, error),) = errors.items()
+    assert maria.resource.is_conflict(error)
+    with pytest.raises(pymysql.MySQLError, match="Deadlock") as later:
+        sql(branches[victim].connection, "INSERT INTO item VALUES ('c')")
+    assert maria.resource.is_conflict(later.value)
+    with pytest.raises(BranchFailed) as failed:
+        branches[victim].prepare()
+    assert maria.resource.is_conflict(failed.value)
+    assert branches[1 - victim].prepare() is Vote.YES
+    branches[1 - victim].commit()
+    assert not maria.resource.is_conflict(ValueError("x"))
+
+
+def test_timeouts_are_only_shortened_and_then_restored(maria: Maria) -> None:
+    """Shorter ones of the application stay, and so do its connection's other settings."""
+    question = (
+        "SELECT @@innodb_lock_wait_timeout AS a, @@lock_wait_timeout AS b, @@max_statement_time AS c, "
+        "@@wait_timeout AS d"
+    )
+    with maria.connect(cursorclass=DictCursor) as own:
+        sql(own, "SET innodb_lock_wait_timeout = 3")
+        before = sql(own, question)
+        own.commit()
+        branch = maria.enlist(own)
+        assert sql(own, question) == [{"a": 3, "b": 30, "c": 30.0, "d": 30}]
+        sql(own, "INSERT INTO item VALUES ('a')")
+        branch.prepare()
+        branch.commit()
+        assert sql(own, question) == before
+        assert own.cursorclass is DictCursor
+    assert maria.rows() == ["a"]
+
+
+# -- recovery
+
+
+def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
+    """The server answers "unknown XID" for it, as for an ended one."""
+    branch = maria.written()
+    branch.prepare()
+    (found,) = maria.resource.prepared()
+    searching = maria.resource._with_connection(lambda connection: connection)
+    for commit in (True, False):
+        with pytest.raises(ResourceBusy):
+            maria.resource.finish(found, commit)
+    assert searching.open  # for the next branch of the search
+    branch.commit()
+    assert maria.resource.finish(found, True) is Finish.ALREADY
+    assert maria.resource.finish(found, False) is Finish.HEURISTIC_COMMIT
+
+
+def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server may answer OK without committing, while the branch's connection closes. Then the row is still locked."""
+    branch = maria.written()
+    branch.prepare()
+    (found,) = maria.resource.prepared()
+    sql(branch.connection, "DO RELEASE_ALL_LOCKS()")  # as if the connection had closed
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
+    monkeypatch.setattr(maria.resource, "finish_on", lambda *_: Finish.DONE)
+    for commit in (True, False):
+        with pytest.raises(ResourceBusy):
+            maria.resource.finish(found, commit)
+    monkeypatch.undo()
+    branch.rollback()
+
+
+def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria) -> None:
+    """The server ends the session, so that others can finish the branch. The process itself then finds it finished."""
+    branch = maria.written()
+    branch.prepare()
+    elsewhere = maria.open()
+    (found,) = elsewhere.prepared()
+    with pytest.raises(ResourceBusy):
+        elsewhere.finish(found, True)
+    assert sql(branch.connection, "SELECT @@wait_timeout") == [(30,)]
+    sql(branch.connection, "SET wait_timeout = 1")  # the time passes
+    assert when_free(lambda: elsewhere.finish(found, True)) is Finish.DONE
+    assert maria.rows() == ["a"]
+    with pytest.raises(pymysql.OperationalError):
+        branch.commit()
+    branch.commit()
+
+
+def test_recovery_ignores_transactions_of_people(maria: Maria) -> None:
+    for xid in ("'mine','',7", "X'FF00',X'FF',1129271876", "'0123','4567',1129271876"):
+        with maria.connect(autocommit=True) as own:
+            sql(own, f"XA START {xid}")
+            sql(own, INSERT, xid)
+            sql(own, f"XA END {xid}")
+            sql(own, f"XA PREPARE {xid}")
+            assert (len(maria.prepared()), maria.resource.prepared()) == (1, [])
+            sql(own, f"XA ROLLBACK {xid}")
+
+
+@pytest.mark.parametrize("verb", ["COMMIT", "ROLLBACK"])
+def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(
+    maria: Maria, verb: str
+) -> None:
+    """Somebody ends it by hand."""
+    bare = maria.open(has_markers=False)
+    branch = maria.written("a", bare)
+    branch.prepare()
+    (found,) = bare.prepared()
+    with pytest.raises(ResourceBusy):
+        bare.finish(found, True)
+    maria.end_by_hand(verb, branch)
+    with pytest.raises(BranchHeuristic) as hazard:
+        branch.commit()
+    assert hazard.value.finish is Finish.HAZARD
+    assert when_free(lambda: bare.finish(found, False)) is Finish.HAZARD
+
+
+def test_old_markers_are_pruned(maria: Maria) -> None:
+    """After a week a missing marker no longer means "rolled back", but a hazard."""
+    orders = maria.open()
+    orders.prepared()  # the first use creates the table
+    sql(maria.look, f"DELETE FROM {MARKER_TABLE}")
+    bqual = BranchName(orders.tag, node_tag("n1"), 1).pack()
+    week = 7 * 24 * 3600 * 1000
+    old, kept, new = (join_gtid(ms, 1, 0) for ms in (1_000_000, 1_000_000 + week, 1_000_001 + 2 * week))
+    for gtid in (old, kept, new):
+        branch = orders.begin(gtid, bqual, lambda: 30.0)
+        sql(branch.connection, INSERT, gtid.hex())
+        branch.prepare()
+        branch.commit()
+    assert orders.finish(PreparedBranch(old, bqual, ""), True) is Finish.ALREADY
+    for _ in range(2):
+        assert orders.prepared() == []
+        assert orders.finish(PreparedBranch(old, bqual, ""), True) is Finish.HAZARD
+        assert orders.finish(PreparedBranch(kept, bqual, ""), True) is Finish.HAZARD
+        assert orders.finish(PreparedBranch(new, bqual, ""), True) is Finish.ALREADY
+        never = PreparedBranch(join_gtid(1_000_002 + 2 * week, 1, 0), bqual, "")
+        assert orders.finish(never, True) is Finish.HEURISTIC_ROLLBACK
+    sql(maria.look, f"DELETE FROM {MARKER_TABLE}")
+
+
+# -- failures
+
+
+def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(maria: Maria) -> None:
+    """A server that shuts down sends an error, and the driver considers the connection open until its next use."""
+    branch = maria.written()
+    connection, query = branch.connection, pymysql.connections.Connection.query
+
+    def shutting_down(statement: str, unbuffered: bool = False) -> int:
+        result = query(connection, statement, unbuffered)
+        if statement.startswith("XA COMMIT"):
+            raise pymysql.OperationalError(1053, "Server shutdown in progress")
+        return result
+
+    branch._statements.end = lambda: None
+    connection.query = shutting_down
+    with pytest.raises(BranchUnknown):
+        branch.commit_one_phase()
+    assert maria.rows() == ["a"]
+
+
+def test_without_markers_a_lost_prepare_is_no_hazard(maria: Maria) -> None:
+    branch = maria.written("a", maria.open(has_markers=False))
+    maria.cut(branch, "prepare", is_done=False)
+    with pytest.raises(pymysql.OperationalError):
+        branch.prepare()
+    when_free(branch.rollback)
+
+
+def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
+    """The server was the primary when the resource checked it."""
+    assert maria.resource.prepared() == []
+    sql(maria.look, "SET GLOBAL read_only = ON")
+    try:
+        with pytest.raises(pymysql.OperationalError, match="replica"):
+            maria.resource.finish(PreparedBranch(*names(maria.resource)[:2], ""), True)
+    finally:
+        sql(maria.look, "SET GLOBAL read_only = OFF")
+
+
+def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery_looks(maria: Maria) -> None:
+    sql(maria.look, "CREATE DATABASE IF NOT EXISTS tenant")
+    assert maria.open("tenant", database="tenant").prepared() == []  # it has a marker table, too
+    branch = maria.written()
+    sql(branch.connection, "USE tenant")
+    branch.prepare()
+    branch.commit()
+    found = PreparedBranch(branch.gtid, branch.bqual, "")
+    assert maria.open().finish(found, True) is Finish.ALREADY
+
+
+def test_pruning_does_not_wait_for_the_marker_of_a_prepared_branch(maria: Maria) -> None:
+    branch = maria.written()
+    sql(maria.look, "DELETE FROM coordlib_tx")
+    sql(maria.look, "INSERT INTO coordlib_tx VALUES (%s, ''), (%s, X'ffffffff')", bytes(16), branch.gtid)
+    assert branch.prepare() is Vote.YES
+    assert len(maria.resource.prepared()) == 1
+    assert not sql(maria.look, "SELECT 1 FROM coordlib_tx WHERE gtid = %s", bytes(16))
+    branch.commit()
+    sql(maria.look, "DELETE FROM coordlib_tx")
+
+
+def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clock) -> None:
+    """
+    Neither in a statement, nor in the vote, nor in the commit. An unprepared branch rolls back when the server goes
+    on.
+    """
+    asking, voting, promised = (maria.written(name) for name in "abc")
+    assert promised.prepare() is Vote.YES
+    with stopped(maria.server.pid, clock):
+        with pytest.raises(pymysql.OperationalError):
+            asking.connection.cursor().execute("SELECT 1")
+        asking.rollback()
+        with pytest.raises(BranchFailed):
+            voting.prepare()
+        with pytest.raises(pymysql.OperationalError):
+            promised.commit()
+    when_free(promised.commit)
+    assert maria.rows() == ["c"]
+
+
+# -- checks at the first use
+
+
+@pytest.mark.parametrize(
+    ("version", "message"),
+    [
+        ("10.4.34-MariaDB", "10.5 or later"),
+        ("8.0.36", "not MySQL"),
+        ("5.5.5-10.3.1-MariaDB-log", "10.5 or later"),
+    ],
+)
+def test_unsupported_servers_are_refused(maria: Maria, version: str, message: str) -> None:
+    """Before 10.5 a prepared branch was rolled back with its connection."""
+
+    def connect() -> Any:
+        connection = maria.connect()
+        query = connection.query
+
+        def answer(statement: str | bytes, unbuffered: bool = False) -> Any:
+            text = statement.decode() if isinstance(statement, bytes) else statement
+            return query(text.replace("VERSION()", f"'{version}'"), unbuffered)
+
+        vars(connection)["query"] = answer
+        return connection
+
+    with pytest.raises(ConfigError, match=message):
+        maria.begin(opened(MariaDB("stock", connect=connect)))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not GALERA.exists(), reason="Galera is not installed: apt-get install galera-4")
+def test_a_server_with_galera_is_refused() -> None:
+    """It has no XA transactions. Before, every transaction failed."""
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    settings = {
+        "wsrep-on": "ON",
+        "wsrep-provider": GALERA,
+        "wsrep-cluster-address": "gcomm://",
+        "wsrep-node-address": "127.0.0.1",
+        "wsrep-provider-options": f"gmcast.listen_addr=tcp://127.0.0.1:{port};gcache.size=1M",
+        "binlog-format": "ROW",
+        "innodb-autoinc-lock-mode": 2,
+    }
+    server = MariaDBServer(*(f"--{name}={value}" for name, value in settings.items()))
+    with server, pytest.raises(ConfigError, match="Galera"):
+        opened(MariaDB("stock", **server.options("mysql"), is_durable=False)).prepared()
+
+
+def test_a_replica_is_refused(maria: Maria) -> None:
+    sql(maria.look, "SET GLOBAL read_only = ON")
+    try:
+        with pytest.raises(ConfigError, match="primary"):
+            maria.open().prepared()
+    finally:
+        sql(maria.look, "SET GLOBAL read_only = OFF")
+
+
+def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
+    """Each message says what to set or to run, and which argument works without it."""
+    with pytest.raises(ConfigError, match="innodb_flush_log_at_trx_commit = 2"):
+        maria.open(is_durable=True).prepared()
+    with pytest.raises(ConfigError, match="no database selected"):
+        maria.open(database=None).prepared()
+    sql(maria.look, "CREATE OR REPLACE USER clerk IDENTIFIED BY ''")
+    sql(maria.look, "GRANT SELECT ON shop.item TO clerk")
+    sql(maria.look, f"DROP TABLE IF EXISTS {MARKER_TABLE}")
+    with pytest.raises(ConfigError, match=f"CREATE TABLE IF NOT EXISTS shop.{MARKER_TABLE}"):
+        maria.open(user="clerk").prepared()
+    maria.open(user="clerk", has_markers=False).prepared()
+    sql(maria.look, "DROP USER clerk")

@@ -1,0 +1,553 @@
+"""PostgreSQL as a resource, with a real server."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.pq import TransactionStatus
+from psycopg.rows import dict_row
+
+from coordlib import system
+from coordlib.databases.base import Phase, run
+from coordlib.databases.postgresql import psycopg_internals
+from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+from coordlib.databases.postgresql.resource import PostgreSQL
+from coordlib.errors import ConfigError, FlavourError, UsageError
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.txn.branches import (
+    AsyncBranch,
+    BranchFailed,
+    Finish,
+    PreparedBranch,
+    ResourceBusy,
+    Vote,
+)
+from coordlib.txn.gtid import BranchName
+from tests.support.databases import INSERT, Postgres, names, opened, sql, when_free
+
+
+def _one(connection: psycopg.Connection[Any], text: str, *parameters: object) -> Any:
+    return sql(connection, text, *parameters)[0][0]
+
+
+def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:
+    """The error message recommends this."""
+    branch = postgres.written()
+    with pytest.raises(psycopg.errors.UniqueViolation), branch.connection.transaction():
+        branch.connection.execute("INSERT INTO item VALUES ('a')")
+    assert branch.prepare() is Vote.YES
+    branch.commit()
+    assert postgres.rows() == ["a"]
+
+
+@pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK"])
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_a_transaction_that_the_application_ended_votes_no(
+    postgres: Postgres, statement: str, goes_on: bool
+) -> None:
+    """In SQL nothing can prevent it. The transaction that follows is not taken for the branch."""
+    branch = postgres.written()
+    branch.connection.execute(statement)
+    if goes_on:
+        branch.connection.execute("INSERT INTO item VALUES ('b')")
+    with pytest.raises(
+        BranchFailed, match=r"ended the transaction itself.* committed stays.* [Ll]eave COMMIT"
+    ):
+        branch.prepare()
+    assert postgres.rows() == (["a"] if statement == "COMMIT" else [])
+
+
+def test_the_drivers_commit_is_refused(postgres: Postgres) -> None:
+    """The call fails at once, and the branch goes on."""
+    branch = postgres.written()
+    for end in (branch.connection.commit, branch.connection.rollback):
+        with pytest.raises(psycopg.ProgrammingError):
+            end()
+    branch.commit_one_phase()
+    assert postgres.rows() == ["a"]
+
+
+def test_a_branch_leaves_the_choice_of_the_isolation_level_to_the_application(postgres: Postgres) -> None:
+    branch = postgres.begin()
+    connection, session = branch.connection, branch.connection.pgconn
+    connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+    assert connection.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
+    assert connection.execute("SHOW statement_timeout").fetchone() != ("0",)
+    connection.execute("INSERT INTO item VALUES ('a')")
+    assert branch.prepare() is Vote.YES
+    branch.commit()
+    assert postgres.rows() == ["a"]
+    again = postgres.begin()
+    assert again.connection.pgconn is session  # it was given back to the pool
+    again.rollback()
+
+
+def test_temporary_tables_cannot_be_prepared(postgres: Postgres) -> None:
+    """The vote of NO gives the server's reason."""
+    branch = postgres.written()
+    branch.connection.execute("CREATE TEMPORARY TABLE scratch (i int)")
+    with pytest.raises(BranchFailed, match="temporary objects"):
+        branch.prepare()
+    assert postgres.rows() == []
+
+
+def test_only_conflicts_count_as_conflicts(postgres: Postgres) -> None:
+    """A serialization failure may succeed the next time; a constraint does not."""
+    assert not postgres.resource.is_conflict(psycopg.errors.UniqueViolation("x"))
+    assert not postgres.resource.is_conflict(ValueError("x"))
+    assert not postgres.resource.is_conflict(BranchFailed("x"))
+    failed = BranchFailed("x")
+    failed.__cause__ = psycopg.errors.SerializationFailure("could not serialize")
+    assert postgres.resource.is_conflict(failed)
+
+
+def test_serializable_reads_are_validated_by_the_vote(postgres: Postgres) -> None:
+    """After write skew one of the two branches votes NO, with a conflict as its cause."""
+    postgres.look.execute("INSERT INTO item VALUES ('a'), ('b')")
+    branches = [postgres.begin(), postgres.begin()]
+    for branch in branches:
+        branch.connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        assert branch.connection.execute("SELECT count(*) FROM item").fetchone() == (2,)
+    for branch, name in zip(branches, "ab", strict=True):
+        branch.connection.execute("DELETE FROM item WHERE name = %s", (name,))
+    assert branches[0].prepare() is Vote.YES
+    with pytest.raises(BranchFailed) as failed:
+        branches[1].prepare()
+    assert postgres.resource.is_conflict(failed.value)
+    branches[0].commit()
+
+
+def test_a_shorter_statement_timeout_of_the_application_stays(postgres: Postgres) -> None:
+    """The transaction's timeout only shortens it, and only until the transaction ends."""
+    branch = postgres.begin()
+    connection = branch.connection
+    assert connection.execute("SHOW statement_timeout").fetchone() == ("30s",)
+    branch.rollback()
+    assert postgres.resource._with_connection(lambda idle: _one(idle.driver, "SHOW statement_timeout")) == "0"
+    with postgres.connect(options="-c statement_timeout=250") as own:
+        enlisted = postgres.enlist(own)
+        assert own.execute("SHOW statement_timeout").fetchone() == ("250ms",)
+        enlisted.rollback()
+
+
+def test_a_stalled_application_loses_its_locks_at_the_timeout(postgres: Postgres) -> None:
+    """The server ends the session, and the branch votes NO."""
+    postgres.look.execute("INSERT INTO item VALUES ('a')")
+    branch = postgres.begin()
+    branch.connection.execute("SELECT * FROM item FOR UPDATE")
+    assert _one(branch.connection, "SHOW idle_in_transaction_session_timeout") == "30s"
+    branch.connection.execute("SET LOCAL idle_in_transaction_session_timeout = 50")  # the time passes
+    postgres.look.execute("DELETE FROM item")  # waits until the lock is free
+    with pytest.raises(BranchFailed):
+        branch.prepare()
+
+
+def test_the_applications_connection_is_given_back(postgres: Postgres) -> None:
+    """It is idle and open, and keeps its settings. Its row factory does not disturb the adapter."""
+    with postgres.connect(row_factory=dict_row) as own:
+        for phases in (1, 2):
+            branch = postgres.enlist(own)
+            own.execute(INSERT, (str(phases),))
+            if phases == 1:
+                branch.commit_one_phase()
+            else:
+                branch.prepare()
+                branch.commit()
+            assert own.info.transaction_status is psycopg.pq.TransactionStatus.IDLE
+        assert own.row_factory is dict_row
+    assert postgres.rows() == ["1", "2"]
+
+
+def test_the_applications_connection_stays_open_after_a_refused_commit(postgres: Postgres) -> None:
+    """After a conflict, the transaction runs again on the same connection."""
+    with postgres.connect() as own:
+        for _ in range(2):
+            branch = postgres.enlist(own)
+            own.execute(
+                "CREATE TABLE late (i int UNIQUE INITIALLY DEFERRED); INSERT INTO late VALUES (1), (1)"
+            )
+            with pytest.raises(BranchFailed, match="duplicate key"):
+                branch.commit_one_phase()
+            assert own.info.transaction_status is TransactionStatus.IDLE
+
+
+def test_a_connection_in_autocommit_mode_cannot_be_enlisted(postgres: Postgres) -> None:
+    with pytest.raises(UsageError, match="autocommit"):
+        postgres.enlist(postgres.look)
+
+
+# -- recovery
+
+
+def test_recovery_ignores_other_databases_and_transactions_of_people(postgres: Postgres) -> None:
+    for gid in ("a person''s own", "1129271876_x_y", "1129271876__", "7_AAAA_BBBB"):
+        with postgres.connect() as own:
+            own.execute(INSERT, (gid,))
+            own.execute(f"PREPARE TRANSACTION '{gid}'")
+    far = postgres.begin(postgres.open(dbname="template1"))
+    far.connection.execute("CREATE TABLE t (i int)")
+    far.prepare()
+    assert (len(postgres.prepared()), postgres.resource.prepared()) == (5, [])
+    far.rollback()
+    postgres.end_by_hand("ROLLBACK")
+
+
+def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> None:
+    gone = PreparedBranch(*names(postgres.resource)[:2], "")
+    assert postgres.resource.finish(gone, True) is Finish.HAZARD
+    assert postgres.resource.finish(gone, False) is Finish.HAZARD
+
+
+@pytest.mark.parametrize(
+    ("xid", "timeline", "system", "if_commit", "if_rollback"),
+    [
+        # restored to a time before the transaction, whose number is not reached again
+        (1 << 40, 0, 0, Finish.HEURISTIC_ROLLBACK, Finish.ALREADY),
+        # restored: another transaction may have the same number
+        (0, 1, 0, Finish.HAZARD, Finish.HAZARD),
+        # another server
+        (0, 0, 1, Finish.HAZARD, Finish.HAZARD),
+    ],
+)
+def test_evidence_from_before_a_restore_is_not_trusted(
+    postgres: Postgres, xid: int, timeline: int, system: int, if_commit: Finish, if_rollback: Finish
+) -> None:
+    """The server may have given the transaction's number a second time."""
+    branch = postgres.written()
+    branch.prepare()
+    branch.commit()
+    name = BranchName.unpack(branch.bqual)
+    assert name is not None
+    number, its_system, its_timeline = (
+        int.from_bytes(name.evidence[a:b], "big") for a, b in ((0, 8), (8, 12), (12, 16))
+    )
+    evidence = b"".join(
+        (
+            (number + xid).to_bytes(8, "big"),
+            (its_system ^ system).to_bytes(4, "big"),
+            (its_timeline + timeline).to_bytes(4, "big"),
+        )
+    )
+    told = PreparedBranch(branch.gtid, name._replace(evidence=evidence).pack(), "")
+    assert postgres.resource.finish(told, True) is if_commit
+    assert postgres.resource.finish(told, False) is if_rollback
+
+
+def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> None:
+    """It is not listed yet, but its transaction is in progress."""
+    branch = postgres.written()
+    xid = _one(branch.connection, "SELECT pg_current_xact_id()::text")
+    done = postgres.written("b")
+    done.prepare()
+    done.commit()
+    name = BranchName.unpack(done.bqual)
+    assert name is not None
+    running = name._replace(evidence=int(xid).to_bytes(8, "big") + name.evidence[8:]).pack()
+    with pytest.raises(ResourceBusy):
+        postgres.resource.finish(PreparedBranch(branch.gtid, running, ""), True)
+    branch.rollback()
+
+
+# -- failures
+
+
+def test_a_reused_transaction_number_is_not_taken_for_a_branch_whose_prepare_was_lost(
+    postgres: Postgres,
+) -> None:
+    """The number had not reached the disk when the server crashed, and another transaction has committed with it."""
+    branch = postgres.written()
+    postgres.cut(branch, "prepare", is_done=False)
+    with pytest.raises(psycopg.OperationalError):
+        branch.prepare()
+    stranger = postgres.written("stranger")
+    stranger.prepare()
+    stranger.commit()
+    branch.bqual = stranger.bqual  # which has the number
+    branch.rollback()
+    assert postgres.rows() == ["stranger"]
+
+
+def test_a_statement_that_fails_just_before_prepare_is_a_no(postgres: Postgres) -> None:
+    """PREPARE alone would roll back and report success."""
+    connection = PsycopgConnection((branch := postgres.written()).connection)
+    execute = connection.execute
+
+    def failing_first(text: str) -> Any:
+        if "PREPARE" in text:
+            with pytest.raises(psycopg.errors.DivisionByZero):
+                branch.connection.execute("SELECT 1 / 0")
+        return execute(text)
+
+    branch._connection.execute = failing_first
+    with pytest.raises(BranchFailed, match="refused to prepare"):
+        branch.prepare()
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_ctrl_c_leaves_a_connection_in_a_known_state(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, times: int
+) -> None:
+    """The first Ctrl-C cancels the statement and waits for its end. A second one closes the connection."""
+    wait, left = psycopg_internals._wait, [times]
+
+    def interrupted(*arguments: Any) -> None:
+        if left[0]:
+            # PostgreSQL ignores a cancel request that arrives before the statement does.
+            while left[0] == times and _one(postgres.look, state, session) != "active":
+                pass
+            left[0] -= 1
+            raise KeyboardInterrupt
+        wait(*arguments)
+
+    branch = postgres.begin()
+    state, session = "SELECT state FROM pg_stat_activity WHERE pid = %s", branch.connection.info.backend_pid
+    monkeypatch.setattr(psycopg_internals, "_wait", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        run(PsycopgConnection(branch.connection).execute("SELECT pg_sleep(600)"))
+    status = branch.connection.info.transaction_status
+    assert status is (TransactionStatus.INERROR if times == 1 else TransactionStatus.UNKNOWN)
+    assert branch.connection.closed == (times == 2)
+    with pytest.raises(BranchFailed):
+        branch.prepare()
+
+
+def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server hangs, and the watchdog ends the wait. A commit would retry after the driver's error, and return."""
+    branch, wait = postgres.begin(), psycopg_internals._wait
+
+    def interrupted(file: int, *_: object) -> None:
+        monkeypatch.setattr(psycopg_internals, "_wait", wait)
+        with system.duplicate_socket(file) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(psycopg_internals, "_wait", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        run(PsycopgConnection(branch.connection).execute("SELECT pg_sleep(600)"))
+    assert branch.connection.closed
+    branch.rollback()
+
+
+def test_a_commit_whose_answer_was_not_read_is_repeated(postgres: Postgres) -> None:
+    """An interrupt has come between two stages. The branch must connect anew, so it has no stages."""
+    branch = postgres.written()
+    branch.prepare()
+    stages = branch.in_stages("commit")
+    assert stages is not None
+    next(stages)
+    with pytest.raises(KeyboardInterrupt):
+        stages.throw(KeyboardInterrupt)
+    assert branch.in_stages("commit") is None
+    when_free(branch.commit)
+    assert postgres.rows() == ["a"]
+
+
+def test_an_interrupt_while_a_branch_begins_closes_its_connection(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also one from the pool, which nobody else could close. And the application's, whose driver would refuse a rollback."""
+
+    def interrupted(*_: object) -> Any:
+        raise interrupt
+        yield
+
+    branch = postgres.begin()
+    kept = branch.connection
+    branch.rollback()
+    monkeypatch.setattr(PsycopgConnection, "begin", interrupted)
+    interrupt: BaseException = KeyboardInterrupt()
+    with pytest.raises(KeyboardInterrupt):
+        postgres.begin()
+    assert kept.closed
+    with postgres.connect() as own:
+        with pytest.raises(KeyboardInterrupt):
+            postgres.enlist(own)
+        assert own.closed
+    monkeypatch.undo()
+
+    async def work() -> None:
+        branch = await postgres.abegin()
+        await branch.arollback()
+        monkeypatch.setattr(PsycopgConnection, "begin", interrupted)
+        with pytest.raises(asyncio.CancelledError):
+            await postgres.abegin()
+        assert branch.connection.closed
+
+    interrupt = asyncio.CancelledError()
+    asyncio.run(work())
+
+
+def test_no_room_for_prepared_transactions_is_a_no(postgres: Postgres) -> None:
+    """At max_prepared_transactions the vote is NO, and names the setting."""
+    branches = []
+    most = _one(postgres.look, "SHOW max_prepared_transactions")
+    resource = postgres.open(connections_max=int(most) + 1)
+    with pytest.raises(BranchFailed, match="maximum number of prepared transactions"):
+        for number in range(int(most) + 1):
+            branch = postgres.written(str(number), resource)
+            branches.append(branch)
+            branch.prepare()
+    for branch in branches:
+        branch.rollback()
+
+
+def test_two_processes_finish_the_same_branch_at_once(postgres: Postgres) -> None:
+    """Each gets "done", "done before" or "busy". The branch commits once."""
+    for number in range(5):
+        branch = postgres.written(str(number))
+        branch.prepare()
+        (found,) = postgres.resource.prepared()
+        heard: list[object] = []
+
+        def finish(found: PreparedBranch = found, heard: list[object] = heard) -> None:
+            try:
+                heard.append(postgres.resource.finish(found, True))
+            except ResourceBusy as busy:
+                heard.append(busy)
+
+        threads = [threading.Thread(target=finish) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert heard.count(Finish.DONE) == 1
+        branch.commit()
+        assert all(h in (Finish.DONE, Finish.ALREADY) or isinstance(h, ResourceBusy) for h in heard)
+    assert len(postgres.rows()) == 5
+
+
+# -- checks at the first use
+
+
+@pytest.mark.usefixtures("postgresql_server")  # skips if there is none
+def test_a_server_that_cannot_prepare_is_refused() -> None:
+    """This is PostgreSQL's default. The message names the setting."""
+    with PostgreSQLServer(max_prepared_transactions=0) as server:
+        resource = opened(PostgreSQL("orders", server.dsn()))
+        with pytest.raises(ConfigError, match="max_prepared_transactions = 0"):
+            resource.begin(*names(resource))
+        server.kill()
+        server._settings["max_prepared_transactions"] = 5
+        server.start()
+        with pytest.raises(ConfigError, match="fsync = off"):
+            resource.begin(*names(resource))
+        throw_away = opened(PostgreSQL("orders", server.dsn(), is_durable=False))
+        assert throw_away.prepared() == []
+        throw_away.close()
+
+
+def test_a_resource_needs_a_name_and_must_be_opened_first() -> None:
+    with pytest.raises(UsageError, match="not open"):
+        PostgreSQL("orders").prepared()
+    with pytest.raises(UsageError, match="needs a name"):
+        PostgreSQL("")
+
+
+def test_another_users_branch_cannot_be_ended(postgres: Postgres) -> None:
+    """Only its owner or a superuser can. The error says so, and the outcome stays open."""
+    branch = postgres.written()
+    branch.prepare()
+    (found,) = postgres.resource.prepared()
+    postgres.look.execute("DROP ROLE IF EXISTS clerk")
+    postgres.look.execute("CREATE ROLE clerk LOGIN")
+    weak = postgres.open(user="clerk")
+    assert weak.prepared() == [found]
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        weak.finish(found, True)
+    branch.rollback()
+    postgres.look.execute("DROP ROLE clerk")
+
+
+def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PgBouncer may give each transaction another connection of the server, without the statements of the last one."""
+
+    def prepared(**parameters: Any) -> list[int]:
+        """The number of statements that psycopg has prepared by itself, as it does after some repetitions."""
+        resource = postgres.open(**parameters)
+        postgres.begin(resource).rollback()  # so that the next branch gets a connection from the pool
+        with postgres.connect() as own:
+            enlisted = resource.enlist(own, *names(resource))
+            counts = []
+            for branch in (postgres.begin(resource), enlisted):
+                for _ in range(8):
+                    branch.connection.execute("SELECT 1 FROM item WHERE name = %s", ("a",))
+                counts.append(_one(branch.connection, "SELECT COUNT(*) FROM pg_prepared_statements"))
+                branch.rollback()
+            return counts
+
+    assert prepared() == [1, 1]
+    # A pooler answers for the server, with another number.
+    monkeypatch.setattr(PsycopgConnection, "backend_pid", property(lambda self: 1))
+    assert prepared() == [0, 0]
+    assert prepared(prepare_threshold=3) == [1, 1]
+
+
+# -- asynchronous branches
+
+
+def test_an_asynchronous_branch(postgres: Postgres) -> None:
+    """Two phases, one phase, rollback, read-only, and ignored errors. Connections are pooled."""
+
+    async def scenario() -> None:
+        first = await postgres.abegin()
+        assert isinstance(first, AsyncBranch)
+        session = first.connection.pgconn
+        await first.connection.execute("INSERT INTO item VALUES ('a')")
+        assert await first.aprepare() is Vote.YES
+        assert [found.bqual for found in postgres.resource.prepared()] == [first.bqual]
+        await first.acommit()
+        await first.acommit()
+        second = await postgres.abegin()
+        assert second.connection.pgconn is session
+        await second.connection.execute("INSERT INTO item VALUES ('b')")
+        await second.acommit_one_phase()
+        third = await postgres.abegin()
+        await third.connection.execute("INSERT INTO item VALUES ('c')")
+        assert await third.aprepare() is Vote.YES
+        await third.arollback()
+        fourth = await postgres.abegin()
+        assert await fourth.aprepare() is Vote.READ_ONLY
+        fifth = await postgres.abegin()
+        with pytest.raises(psycopg.errors.UniqueViolation):
+            await fifth.connection.execute("INSERT INTO item VALUES ('a')")
+        with pytest.raises(BranchFailed):
+            await fifth.aprepare()
+        for blocking in (fifth.prepare, fifth.commit, fifth.rollback, fifth.commit_one_phase):
+            with pytest.raises(FlavourError, match="await"):
+                blocking()
+        async with await psycopg.AsyncConnection.connect(postgres.conninfo) as own:
+            enlisted = await postgres.resource.aenlist(own, *names(postgres.resource))
+            await own.execute("INSERT INTO item VALUES ('d')")
+            await enlisted.aprepare()
+            await enlisted.acommit()
+            assert not own.closed
+        with pytest.raises(FlavourError):
+            await postgres.resource.aenlist(object(), *names(postgres.resource))  # type: ignore[arg-type]
+
+    asyncio.run(scenario())
+    assert postgres.rows() == ["a", "b", "d"]
+
+
+def test_a_task_is_cancelled_while_it_prepares(postgres: Postgres) -> None:
+    """The branch may be prepared. Rolling back leaves nothing behind."""
+
+    async def scenario() -> None:
+        branch = await postgres.abegin()
+        await branch.connection.execute("INSERT INTO item VALUES ('a')")
+        task = asyncio.create_task(branch.aprepare())
+        while branch.phase is Phase.ACTIVE:
+            await asyncio.sleep(0)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        await branch.arollback()
+
+    asyncio.run(scenario())
+    assert postgres.rows() == []

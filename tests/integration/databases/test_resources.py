@@ -1,0 +1,229 @@
+"""What holds for PostgreSQL and for MariaDB as resources, with real servers. Each has its own module for the rest."""
+
+from __future__ import annotations
+
+import contextlib
+
+import psycopg
+import pymysql
+import pytest
+
+from coordlib.databases.base import Phase
+from coordlib.errors import FlavourError, InvariantViolation, UsageError
+from coordlib.txn.branches import (
+    AsyncBranch,
+    Branch,
+    BranchFailed,
+    BranchHeuristic,
+    BranchUnknown,
+    Finish,
+    Resource,
+    Vote,
+)
+from coordlib.txn.gtid import cluster_tag
+from tests.support.databases import INSERT, Either, Postgres, names, sql, when_free
+
+LOST = (psycopg.OperationalError, pymysql.OperationalError)
+
+
+def test_the_classes_match_their_protocols(db: Either) -> None:
+    """A blocking branch does not pass for an asynchronous one."""
+    resource: Resource = db.resource
+    branch: Branch = db.resource.begin(*names(resource))
+    assert resource is branch.resource
+    assert not isinstance(branch, AsyncBranch)
+    branch.rollback()
+
+
+@pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
+def test_a_branch_is_prepared_and_ended(db: Either, end: str, rows: list[str]) -> None:
+    """It is listed while it is prepared, and invisible until it is committed. Both ends are idempotent."""
+    branch = db.written()
+    assert branch.prepare() is Vote.YES
+    assert db.rows() == []
+    (found,) = db.resource.prepared()
+    assert (found.gtid, found.bqual) == (branch.gtid, branch.bqual)
+    for _ in range(2):
+        getattr(branch, end)()
+        assert db.rows() == rows
+
+
+def test_a_branch_is_rolled_back_before_its_vote(db: Either) -> None:
+    """Its session serves the next branch."""
+    branch = db.written()
+    session = db.session_of(branch.connection)
+    branch.rollback()
+    assert db.rows() == []
+    second = db.written("in time")
+    assert db.session_of(second.connection) == session
+    second.commit_one_phase()
+    assert db.rows() == ["in time"]
+
+
+def test_some_connections_cannot_be_enlisted(db: Either) -> None:
+    """Those in a transaction, or of another kind."""
+    with db.connect() as own:
+        sql(own, "SELECT * FROM item")
+        with pytest.raises(UsageError, match="in a transaction of its own"):
+            db.enlist(own)
+    with pytest.raises(FlavourError):
+        db.enlist(object())
+    with pytest.raises(InvariantViolation):
+        db.resource.begin(*names(db.make("another")))
+    with pytest.raises(UsageError, match="autocommit"):
+        db.make(autocommit=True)
+
+
+def test_waiting_for_a_lock_ends_at_the_timeout(db: Either) -> None:
+    """This also ends deadlocks between databases. The branch votes NO."""
+    sql(db.look, "INSERT INTO item VALUES ('a')")
+    holder = db.begin()
+    sql(holder.connection, "DELETE FROM item")
+    waiter = db.begin()
+    # Only now does the time run out: with a short timeout, a pause of the machine would end the branch as it begins.
+    if isinstance(db, Postgres):
+        assert sql(waiter.connection, "SHOW statement_timeout") == [("30s",)]
+        sql(waiter.connection, "SET LOCAL statement_timeout = 50")
+    else:
+        assert sql(waiter.connection, "SELECT @@max_statement_time") == [(30,)]
+        sql(waiter.connection, "SET max_statement_time = 0.05")
+    with pytest.raises((psycopg.errors.QueryCanceled, pymysql.OperationalError)):
+        sql(waiter.connection, "DELETE FROM item")
+    with pytest.raises(BranchFailed):
+        waiter.prepare()
+    holder.rollback()
+
+
+def test_an_idle_connection_that_the_server_closed_is_replaced(db: Either) -> None:
+    branch = db.begin()
+    session = db.session_of(branch.connection)
+    branch.rollback()
+    db.disconnect(session)
+    db.written().commit_one_phase()
+    assert db.rows() == ["a"]
+
+
+def test_a_lost_connection_before_the_vote_is_a_no(db: Either) -> None:
+    """The server has rolled the branch back."""
+    branch = db.written()
+    db.disconnect(db.session_of(branch.connection))
+    with pytest.raises(BranchFailed):
+        branch.prepare()
+    branch.rollback()
+    assert db.rows() == []
+
+
+@pytest.mark.parametrize("step", ["prepare", "commit_one_phase"])
+def test_an_ignored_error_is_a_vote_of_no(db: Either, step: str) -> None:
+    """Otherwise PostgreSQL would roll back but report success, and MariaDB would commit the rest."""
+    branch = db.written()
+    for name in "ab":
+        with contextlib.suppress(psycopg.Error, pymysql.IntegrityError):
+            sql(branch.connection, INSERT, name)
+    with pytest.raises(BranchFailed, match="a statement failed in it"):
+        getattr(branch, step)()
+    assert db.rows() == []
+    branch.rollback()
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+def test_the_reply_to_prepare_is_lost(db: Either, is_done: bool) -> None:
+    """The branch may be prepared. Rolling back uses another connection, and leaves nothing behind."""
+    branch = db.written()
+    db.cut(branch, "prepare", is_done=is_done)
+    with pytest.raises(LOST):
+        branch.prepare()
+    assert len(db.resource.prepared()) == is_done
+    when_free(branch.rollback)
+    assert db.rows() == []
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(
+    db: Either, is_done: bool
+) -> None:
+    db.cut(branch := db.written(), "commit", is_done=is_done)
+    with pytest.raises(BranchUnknown, match="may or may not"):
+        branch.commit_one_phase()
+    assert db.rows() == (["a"] if is_done else [])
+
+
+@pytest.mark.parametrize("step", ["commit_one_phase", "commit"])
+def test_an_error_while_cleaning_up_does_not_hide_a_commit(
+    db: Either, step: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    branch = db.written()
+    if step == "commit":
+        branch.prepare()
+    monkeypatch.setattr(branch, "_restore_options", lambda: 1 / 0)
+    with contextlib.closing(branch.connection):
+        getattr(branch, step)()
+    assert db.rows() == ["a"]
+    assert "cleaning up after it failed" in caplog.text
+
+
+@pytest.mark.parametrize("is_done", [True, False])
+def test_the_connection_is_lost_during_commit(db: Either, is_done: bool) -> None:
+    """The second call commits, or finds that the branch has committed."""
+    branch = db.written()
+    branch.prepare()
+    db.cut(branch, "commit", is_done=is_done)
+    with pytest.raises(LOST):
+        branch.commit()
+    when_free(branch.commit)
+    assert db.rows() == ["a"]
+
+
+def test_a_prepared_branch_survives_a_server_crash(db: Either) -> None:
+    """After the restart it commits over a new connection."""
+    branch = db.written()
+    assert branch.prepare() is Vote.YES
+    db.restart()
+    assert len(db.resource.prepared()) == 1  # over a new connection; the idle one was lost
+    with pytest.raises(LOST):
+        branch.commit()  # on a lost connection
+    when_free(branch.commit)
+    assert db.rows() == ["a"]
+
+
+# -- recovery
+
+
+def test_another_process_finishes_the_branch_of_a_dead_one(db: Either) -> None:
+    """Any process with the resource can. The second time it is told that the branch was finished before."""
+    branch = db.written()
+    branch.prepare()
+    branch.connection.close()
+    elsewhere = db.open()
+    (found,) = elsewhere.prepared()
+    assert when_free(lambda: elsewhere.finish(found, True)) is Finish.DONE
+    assert elsewhere.finish(found, True) is Finish.ALREADY
+    assert elsewhere.finish(found, False) is Finish.HEURISTIC_COMMIT
+    assert db.rows() == ["a"]
+    branch.commit()  # the first process was only slow, and finds the branch committed
+
+
+def test_recovery_finds_only_branches_of_its_cluster_and_resource(db: Either) -> None:
+    resources = db.resource, db.open(cluster=cluster_tag(b"other")), db.open("stock")
+    branches = [db.written(str(number), resource) for number, resource in enumerate(resources)]
+    for branch in branches:
+        branch.prepare()
+    assert [found[:2] for found in db.resource.prepared()] == [(branches[0].gtid, branches[0].bqual)]
+    for branch in branches:
+        branch.rollback()
+
+
+@pytest.mark.parametrize(
+    ("verb", "heuristic"), [("COMMIT", Finish.HEURISTIC_COMMIT), ("ROLLBACK", Finish.HEURISTIC_ROLLBACK)]
+)
+def test_a_branch_that_was_ended_by_hand(db: Either, verb: str, heuristic: Finish) -> None:
+    """If it ended as decided, nothing is reported. Otherwise it is a heuristic outcome."""
+    branch = db.written()
+    branch.prepare()
+    (found,) = db.resource.prepared()
+    db.end_by_hand(verb, branch)
+    with pytest.raises(BranchHeuristic) as caught:
+        branch.rollback() if verb == "COMMIT" else branch.commit()
+    assert (caught.value.finish, branch.phase) == (heuristic, Phase.ENDED)
+    getattr(branch, verb.lower())()
+    assert db.resource.finish(found, verb == "COMMIT") is Finish.ALREADY

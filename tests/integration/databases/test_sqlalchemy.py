@@ -1,0 +1,618 @@
+"""
+Ordinary SQLAlchemy code inside transactions, with real PostgreSQL and MariaDB servers.
+
+See also test_sqlalchemy_settings.py, test_async_sqlalchemy.py and differential/test_random_handlers.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any
+
+import flask
+import flask_sqlalchemy
+import psycopg
+import pytest
+from sqlalchemy import create_engine, event, func, select, text
+from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, OperationalError
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+import coordlib
+from coordlib.contrib.web import independent_calls
+from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases.sqlalchemy.savepoints import PostgreSQLSavepoint
+from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, TransactionAborted, UsageError
+from coordlib.wire.keys import generate_secret
+from tests.support.databases import CLUSTER, Either, sql
+from tests.support.engines import Application, Order, save
+from tests.support.programs import pause
+
+COUNT = select(func.count()).select_from(Order)
+INSERT = text("INSERT INTO item VALUES (:name)")
+ONE_CONNECTION: dict[str, Any] = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.01}
+
+on_postgresql = pytest.mark.parametrize("app", ["psycopg", "psycopg2"], indirect=True)
+on_one_driver = pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+
+
+# --- provisional commits ----------------------------------------------------------------------------------
+
+
+def write_in_every_way(app: Application) -> None:
+    session = app.session()
+    session.refresh(save(session, "a"))
+    with app.engine.execution_options(stream_results=False).begin() as connection:
+        connection.execute(INSERT, {"name": "b"})
+    with closing(app.engine.raw_connection()) as raw:
+        sql(raw, "INSERT INTO item VALUES ('c')")
+        raw.commit()
+        sql(raw, "INSERT INTO item VALUES ('discarded')")
+    assert (session.scalar(COUNT), app.db.rows()) == (3, [])
+
+
+@pytest.mark.parametrize("is_callee", [False, True])
+def test_commits_follow_the_outcome_of_the_transaction(app: Application, is_callee: bool) -> None:
+    app.register(**ONE_CONNECTION)
+    app.engine.dispose()  # this replaces the pool, as servers do after a fork
+    for block, rows in (app.aborting, []), (app.committing, ["a", "b", "c"]):
+        with block():
+            app.call(partial(write_in_every_way, app)) if is_callee else write_in_every_way(app)
+        assert app.db.rows() == rows
+
+
+def test_a_callee_returns_its_connection_to_the_pool_when_it_votes(app: Application) -> None:
+    app.register(**ONE_CONNECTION)
+    with app.committing(), independent_calls():
+        app.call(lambda: save(app.session(), "a").name)
+        app.call(lambda: save(app.session(), "b").name)
+    assert app.db.rows() == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_uncommitted_changes_abort_the_transaction_and_cannot_be_committed_later(
+    app: Application, is_flushed: bool
+) -> None:
+    session = app.session()
+    with pytest.raises(TransactionAborted, match="uncommitted changes"), app.committing():
+        session.add(Order(name="late"))
+        if is_flushed:
+            session.flush()
+    save(session, "a")
+    assert app.db.rows() == ["a"]
+
+
+def test_a_connection_reports_that_its_uncommitted_changes_were_lost(app: Application) -> None:
+    with app.engine.connect() as connection:
+        with app.aborting():
+            connection.execute(INSERT, {"name": "a"})
+        for use in partial(connection.execute, COUNT), connection.commit:
+            with pytest.raises(UsageError, match="ended with the distributed transaction"):
+                use()
+        connection.rollback()
+        assert connection.scalar(COUNT) == 0
+
+
+@on_postgresql
+def test_the_database_is_asked_whether_a_function_has_written(app: Application) -> None:
+    sql(
+        app.db.look,
+        "CREATE OR REPLACE FUNCTION add_item() RETURNS void LANGUAGE sql AS $$INSERT INTO item VALUES ('f')$$",
+    )
+    with app.committing():
+        save(session := app.session(), "a")
+        session.execute(text("SELECT md5('harmless')"))
+    session.commit()
+    with pytest.raises(TransactionAborted, match="uncommitted changes"), app.committing():
+        session.execute(text("SELECT add_item()"))
+    assert app.db.rows() == ["a"]
+
+
+@on_one_driver
+def test_an_ordinary_handler_does_not_read_pg_locks(
+    app: Application, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(PostgreSQLSavepoint, "has_new_writes")
+    with app.committing():
+        session = app.session()
+        session.refresh(save(session, "a"), with_for_update=True)
+        assert session.scalar(COUNT) == 1
+    assert app.db.rows() == ["a"]
+
+
+def test_committing_after_an_ignored_error_aborts_the_transaction(app: Application) -> None:
+    with (
+        pytest.raises(TransactionAborted, match="a statement failed"),
+        app.committing(),
+        suppress(UsageError),
+    ):
+        session = app.session()
+        session.execute(INSERT, {"name": "a"})
+        with pytest.raises(DBAPIError):
+            session.execute(text("SELECT * FROM missing"))
+        session.commit()
+    assert app.db.rows() == []
+
+
+def test_ways_of_committing_independently_are_refused(app: Application) -> None:
+    with app.refusing("twophase"):
+        save(app.session(twophase=True), "a")
+    with (
+        app.refusing("AUTOCOMMIT"),
+        app.engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection,
+    ):
+        connection.execute(INSERT, {"name": "a"})
+    with app.refusing("such as COMMIT"):
+        save(session := app.session(), "a")
+        session.execute(text("/* now */ commit"))
+    with (
+        coordlib.local() as other,
+        pytest.raises(UsageError, match="another cluster object"),
+        other.transaction(),
+    ):
+        assert session.scalar(COUNT) == 0
+        save(session, "a")
+    assert app.db.rows() == []
+
+
+def test_statements_on_the_drivers_connection_are_part_of_the_transaction(app: Application) -> None:
+    for block, rows in (app.aborting, []), (app.committing, ["a"]):
+        with block(), closing(app.engine.raw_connection()) as raw:
+            sql(driver := raw.driver_connection, "INSERT INTO item VALUES ('a')")
+            raw.commit()
+            sql(driver, "INSERT INTO item VALUES ('discarded')")
+        assert app.db.rows() == rows
+
+
+def test_the_driver_refuses_to_commit_the_shared_connection(app: Application) -> None:
+    with app.aborting(), closing(app.engine.raw_connection()) as raw:
+        driver: Any = raw.driver_connection
+        sql(driver, "INSERT INTO item VALUES ('a')")
+        with pytest.raises(app.engine.dialect.loaded_dbapi.Error):
+            driver.commit()
+    assert app.db.rows() == []
+
+
+@on_postgresql
+def test_a_commit_in_sql_on_the_drivers_connection_is_not_reported_as_an_abort(app: Application) -> None:
+    with pytest.raises(HeuristicOutcome), app.committing(), closing(app.engine.raw_connection()) as raw:
+        sql(raw.driver_connection, "INSERT INTO item VALUES ('a'); COMMIT")
+
+
+@on_one_driver
+def test_a_failed_callee_does_not_send_its_parameters_to_the_caller(app: Application) -> None:
+    def handler() -> None:
+        with suppress(IntegrityError), app.cluster.transaction():
+            for _ in range(2):
+                save(app.session(), "secret")
+
+    with pytest.raises(TransactionAborted, match="duplicate key") as caught, app.committing():
+        app.call(handler)
+    assert "secret" not in str(caught.value)
+
+
+# --- several sessions, threads and transactions -----------------------------------------------------------
+
+
+def test_a_second_session_is_refused_while_the_first_has_uncommitted_changes(app: Application) -> None:
+    with app.refusing("cannot overlap"):
+        app.session().execute(INSERT, {"name": "a"})
+        app.session().scalar(COUNT)
+
+
+@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+def test_a_second_session_cannot_truncate_a_streamed_result_on_mariadb(app: Application) -> None:
+    with (
+        app.refusing("cannot overlap"),
+        app.session().execute(COUNT, execution_options={"stream_results": True}),
+    ):
+        app.session().scalar(COUNT)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_session_that_has_only_read_joins_a_later_transaction(app: Application, is_first: bool) -> None:
+    session = app.session()
+    for block, rows in (app.aborting, []), (app.committing, ["a"]):
+        assert session.scalar(COUNT) == 0
+        with block():
+            if not is_first:
+                app.session().scalar(COUNT)
+            session.refresh(save(session, "a"))
+        assert app.db.rows() == rows
+    save(session, "b")
+    assert app.db.rows() == ["a", "b"]
+
+
+@on_one_driver
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_abort_undoes_changes_to_an_object_that_was_loaded_earlier(
+    app: Application, is_deleted: bool
+) -> None:
+    session = app.session()
+    session.refresh(order := save(session, "a"))
+    with app.aborting():
+        if is_deleted:
+            session.delete(order)
+        else:
+            order.name = "changed"
+    session.commit()
+    assert app.db.rows() == ["a"]
+
+
+@on_one_driver
+def test_objects_do_not_look_saved_after_an_abort(app: Application) -> None:
+    deleted = save(session := app.session(), "a")
+    with app.aborting() as tx:
+        session.delete(deleted)
+        expired, intact = save(session, "b"), save(tx.enlist(app.resource), "c")
+    with pytest.raises(InvalidRequestError, match="has been deleted"):
+        session.add(expired)
+    session.add(intact)
+    deleted.name = "renamed"
+    session.commit()
+    assert app.db.rows() == ["c", "renamed"]
+
+
+@on_one_driver
+@pytest.mark.parametrize("is_reassigned", [False, True])
+def test_a_callees_session_does_not_remember_rows_that_its_caller_rolled_back(
+    app: Application, is_reassigned: bool
+) -> None:
+    session, loaded = app.session(expire_on_commit=False), []
+
+    def handler() -> None:
+        loaded.append(order := save(session, "a"))
+        if is_reassigned:
+            order.name = "a"  # this marks the object as dirty without changing it
+
+    with app.aborting():
+        app.call(handler)
+    assert session.get(Order, "a") is None
+
+
+@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+def test_a_read_under_a_lock_is_current_or_refused_on_mariadb(app: Application) -> None:
+    with app.refusing("READ COMMITTED"), app.session() as session:
+        session.scalar(COUNT)
+        session.commit()
+        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        session.get(Order, "a", with_for_update=True)
+        counts = [session.scalar(COUNT)]
+        save(session, "b")
+        session.get(Order, "a", with_for_update=True)
+        counts.append(session.scalar(COUNT))
+    assert counts == [1]
+
+
+@on_one_driver
+def test_a_streamed_result_cannot_be_read_after_its_transaction(app: Application) -> None:
+    with app.committing():
+        result = app.session().execute(
+            text("SELECT generate_series(1, 9)"), execution_options={"yield_per": 1}
+        )
+    with pytest.raises(UsageError, match="has ended"):
+        result.all()
+
+
+def test_a_session_with_earlier_writes_cannot_commit_inside_a_transaction(app: Application) -> None:
+    session = app.session()
+    session.execute(INSERT, {"name": "a"})
+    with app.refusing("before the transaction began"):
+        session.commit()
+    assert app.db.rows() == []
+
+
+def test_an_independent_transaction_needs_its_own_session(app: Application) -> None:
+    with app.aborting():
+        outer = app.session()
+        outer.refresh(save(outer, "outer"))
+        with app.cluster.transaction(propagation="requires_new", timeout=60), app.session() as inner:
+            assert inner.scalar(COUNT) == 0
+            save(inner, "inner")
+        for use in partial(outer.scalar, COUNT), partial(outer.add, Order(name="stray")):
+            with (
+                pytest.raises(UsageError, match="in use by another"),
+                app.cluster.transaction(propagation="requires_new"),
+            ):
+                use()
+    assert app.db.rows() == ["inner"]
+
+
+def test_a_session_that_is_passed_to_another_thread_stays_in_its_transaction(app: Application) -> None:
+    with app.aborting() as tx, ThreadPoolExecutor(1) as thread:
+        save(session := app.session(), "a")
+        thread.submit(save, session, "b").result()
+        thread.submit(save, tx.enlist(app.resource), "c").result()
+    assert app.db.rows() == []
+
+
+def test_code_that_outlives_its_transaction_can_read_but_not_write(app: Application) -> None:
+    with app.committing():
+        late = copy_context()
+    assert late.run(app.session().scalar, COUNT) == 0
+    with pytest.raises(UsageError, match="has ended"):
+        late.run(save, app.session(), "a")
+
+
+def test_a_scoped_session_in_a_service_carries_nothing_over_to_another_transaction(app: Application) -> None:
+    scoped = scoped_session(sessionmaker(app.engine, expire_on_commit=False), scopefunc=lambda: "one thread")
+    loaded = []  # these references keep the objects in the identity map
+
+    @app.cluster.participant("orders")
+    class Orders:
+        def add(self, name: str) -> None:
+            loaded.append(save(scoped(), name))
+
+        def fail(self) -> None:
+            scoped.add(Order(name="failed"))
+            raise ValueError
+
+        def exists(self, name: str) -> bool:
+            return scoped.get(Order, name) is not None
+
+    app.cluster.host_services()
+    orders = app.cluster.service("orders")
+    with app.committing():
+        orders.add("a")
+        assert orders.exists("a")
+        with (
+            pytest.raises(coordlib.ServiceError),
+            app.cluster.transaction(propagation="requires_new", timeout=60),
+        ):
+            assert not orders.exists("a")
+            orders.fail()
+        orders.add("b")
+    assert app.db.rows() == ["a", "b"]
+
+
+@on_one_driver
+def test_flask_sqlalchemy_works_in_a_transaction_that_surrounds_the_request(app: Application) -> None:
+    web = flask.Flask("orders")
+    web.config["SQLALCHEMY_DATABASE_URI"] = app.url
+    db = flask_sqlalchemy.SQLAlchemy(web)
+    with web.app_context():
+        app.db.stack.callback(db.engine.dispose)
+        app.db.register(app.cluster, SQLAlchemy("orders", db.engine, is_durable=False))
+    web.post("/")(lambda: save(db.session(), "a").name)
+    for block, rows in (app.aborting, []), (app.committing, ["a"]):
+        with block():
+            assert web.test_client().post("/").text == "a"
+        assert app.db.rows() == rows
+
+
+# --- listeners and hooks ----------------------------------------------------------------------------------
+
+
+@on_one_driver
+def test_after_commit_listeners_are_refused_inside_a_transaction_by_default(app: Application) -> None:
+    session, calls = app.session(), list[Session]()
+    event.listen(session, "after_commit", lambda _: calls.append(session))
+    with app.refusing("early_listeners=True"):
+        save(session, "a")
+    save(session, "b")
+    assert (len(calls), app.db.rows()) == (1, ["b"])
+
+
+@on_one_driver
+def test_on_commit_waits_for_the_real_commit_and_also_works_outside_a_transaction(app: Application) -> None:
+    app.register(early_listeners=True)
+    session, seen = app.session(), []
+    event.listen(session, "after_commit", lambda _: app.cluster.on_commit(lambda: seen.append(app.db.rows())))
+    assert not app.cluster.in_transaction()
+    save(session, "a")
+    for block in app.aborting, app.committing:
+        with block():
+            assert app.cluster.in_transaction()
+            app.call(partial(save, session, "b"))
+    assert seen == [["a"], ["a", "b"]]
+
+
+# --- the session from enlist() ----------------------------------------------------------------------------
+
+
+def test_an_enlisted_session_is_committed_at_the_end_of_the_block(app: Application) -> None:
+    with app.committing() as tx:
+        save(tx.enlist(app.resource), "a")
+        tx.enlist(app.resource).add(order := Order(name="b"))
+    assert (order.name, app.db.rows()) == ("b", ["a", "b"])
+
+
+def test_closing_an_enlisted_session_with_changes_aborts_the_transaction(app: Application) -> None:
+    with (
+        pytest.raises(TransactionAborted, match="was closed"),
+        app.committing() as tx,
+        tx.enlist(app.resource) as session,
+    ):
+        session.execute(INSERT, {"name": "a"})
+
+
+@on_one_driver
+def test_enlisting_ones_own_session_explains_what_to_do_instead(app: Application) -> None:
+    with pytest.raises(UsageError, match="automatically"), app.committing() as tx:
+        tx.enlist(app.resource, using=app.session())
+
+
+@on_one_driver
+def test_an_enlisted_session_takes_a_connection_only_for_a_statement(app: Application) -> None:
+    app.register(**ONE_CONNECTION)
+    with app.engine.connect(), app.committing() as tx:
+        tx.enlist(app.resource)
+
+
+@on_one_driver
+def test_a_function_that_uses_a_session_is_retried_only_on_request(app: Application) -> None:
+    """A function that cannot be retried has to wait for a busy lock, whereas one that can be retried starts again."""
+    session, runs = app.session(), []
+
+    def work() -> None:
+        runs.append(save(session, "a"))
+        if len(runs) == 1:
+            app.cluster.lock("busy").acquire(timeout=0.2)
+
+    holder = app.cluster.lock("busy")
+    Context().run(holder.acquire)
+    for retries, run_count in (None, 1), (1, 2):
+        runs.clear()
+        sql(app.db.look, "DELETE FROM item")
+        app.cluster.transactional(retries=retries, timeout=60)(work)()
+        assert (len(runs), app.db.rows()) == (run_count, ["a"])
+    holder.release()
+
+
+# --- registration -----------------------------------------------------------------------------------------
+
+
+def test_a_sqlite_engine_works_outside_transactions_only(cluster: coordlib.Cluster) -> None:
+    engine = create_engine("sqlite://")
+    cluster.resource(SQLAlchemy("orders", engine))
+    Order.metadata.create_all(engine)
+    with Session(engine) as session:
+        save(session, "a")
+        with pytest.raises(ConfigError, match="only outside transactions"), cluster.transaction():
+            save(session, "b")
+    engine.dispose()
+    with pytest.raises(FlavourError, match="AsyncEngine"):
+        SQLAlchemy("orders", object())  # type: ignore[arg-type]
+
+
+def test_plain_requests_do_not_start_the_cluster(db: Either, silent_port: int) -> None:
+    cluster = coordlib.connect(
+        f"tcp://127.0.0.1:{silent_port}", cluster="shop", secret=generate_secret(os.urandom)
+    )
+    app = Application(cluster, db, "psycopg")
+    cluster.on_commit(partial(save, app.session(twophase=True), "a"))
+    assert (cluster.in_transaction(), cluster._node.is_launched(), db.rows()) == (False, False, ["a"])
+
+
+@on_one_driver
+def test_an_application_factory_can_run_again(app: Application) -> None:
+    earlier = app.session()
+    app.register()
+    for block, rows in (app.aborting, []), (app.committing, ["a", "b"]):
+        with block():
+            save(earlier, "a")
+            save(app.session(), "b")
+        assert app.db.rows() == rows
+    app.url = app.url.replace("/postgres?", "/template1?")
+    app.register()
+    with pytest.raises(UsageError, match="has taken its name"), app.committing():
+        save(earlier, "c")
+
+
+@on_one_driver
+def test_recovery_runs_the_connect_listeners_but_leaves_the_rest_of_the_engine_alone(
+    app: Application,
+) -> None:
+    engine, events = create_engine(app.url), []
+    for name in "connect", "checkout":
+        event.listen(engine, name, lambda *_, name=name: events.append(name))
+    with closing(SQLAlchemy("other", engine, is_durable=False)) as resource:
+        resource.open(CLUSTER)
+        assert resource.prepared() == []
+    assert (events, engine.dialect.server_version_info) == (["connect"], None)
+
+
+def test_an_application_factory_can_run_twice_before_the_cluster_starts(db: Either) -> None:
+    app = Application(coordlib.local(), db, "psycopg")
+    earlier = app.session()
+    app.register()
+    with app.committing():
+        save(earlier, "a")
+    assert db.rows() == ["a"]
+
+
+# --- lost connections -------------------------------------------------------------------------------------
+
+
+def test_a_dead_connection_makes_the_pool_replace_all_of_them(app: Application) -> None:
+    with app.engine.connect() as one, app.engine.connect() as other:
+        sessions = [app.db.session_of(each.connection.driver_connection) for each in (one, other)]
+    for session in sessions:
+        app.db.disconnect(session)
+    with pytest.raises(DBAPIError) as caught, app.committing():
+        save(app.session(), "lost")
+    with app.committing():
+        save(app.session(), "a")
+    assert (caught.value.connection_invalidated, app.db.rows()) == (True, ["a"])
+
+
+def test_a_handler_cannot_reconnect_after_losing_its_provisional_commits(app: Application) -> None:
+    with pytest.raises(TransactionAborted), app.committing():
+        save(session := app.session(), "a")
+        app.db.disconnect(app.db.session_of(session.connection().connection.driver_connection))
+        with pytest.raises(DBAPIError):
+            save(session, "b")
+        session.rollback()
+        with pytest.raises(UsageError, match="can no longer commit"):
+            save(session, "b")
+    assert app.db.rows() == []
+
+
+# --- a server that hangs ----------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "driver", ["psycopg", "pymysql", "psycopg_async", "asyncpg", "creator", "async_creator"]
+)
+def test_connecting_to_a_server_that_never_answers_ends(silent_port: int, driver: str) -> None:
+    address = f"://user@127.0.0.1:{silent_port}/shop"
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            kind: Any = AsyncSQLAlchemy if "async" in driver else SQLAlchemy
+            url = f"{'mariadb' if driver == 'pymysql' else 'postgresql'}+{'psycopg' if 'creator' in driver else driver}"
+            connect = psycopg.AsyncConnection.connect if "async" in driver else psycopg.connect
+            options: Any = {driver: partial(connect, "postgresql" + address)} if "creator" in driver else {}
+            engine = (create_async_engine if "async" in driver else create_engine)(url + address, **options)
+            resource = cluster.resource(kind("orders", engine, connect_timeout=2))
+            with pytest.raises((OperationalError, TimeoutError)):
+                async with cluster.transaction(timeout=600) as tx:
+                    (await tx.enlist(resource)).add(Order(name="a"))
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("db", ["postgres"], indirect=True)
+def test_the_ping_of_a_frozen_connection_ends(cluster: coordlib.Cluster, db: Either) -> None:
+    engine = create_engine(db.url, pool_pre_ping=True)
+    db.stack.callback(engine.dispose)
+    orders = db.register(cluster, SQLAlchemy("orders", engine, is_durable=False, connect_timeout=1))
+    with engine.connect() as connection:
+        process = db.session_of(connection.connection.driver_connection)
+    pause(process)
+    db.stack.callback(os.kill, process, signal.SIGCONT)
+    with cluster.transaction(timeout=60) as tx:
+        tx.enlist(orders).add(Order(name="a"))
+    assert db.rows() == ["a"]
+
+
+@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Application) -> None:
+    sql(
+        app.db.look,
+        "CREATE OR REPLACE FUNCTION write_item() RETURNS INT BEGIN INSERT INTO item VALUES ('hidden'); RETURN 1; END",
+    )
+    sql(app.db.look, "CREATE OR REPLACE VIEW writer AS SELECT write_item()")
+    with app.committing(), app.engine.begin() as connection:
+        connection.execute(text("SELECT * FROM writer"))
+    assert app.db.rows() == ["hidden"]
+
+
+@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(
+    app: Application,
+) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text("INSERT INTO item VALUES ('undone')"))
+        session.rollback()
+        assert session.scalar(text("SELECT name FROM item")) is None
+        session.commit()
+        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        assert session.scalar(text("SELECT name FROM item")) == "a"

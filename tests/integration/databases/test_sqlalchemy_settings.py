@@ -1,0 +1,280 @@
+"""Search paths, roles, isolation levels and advisory locks of SQLAlchemy sessions that share a PostgreSQL connection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from sqlalchemy import NullPool, event, func, select, text
+from sqlalchemy.exc import OperationalError
+
+from coordlib.errors import HeuristicOutcome, TransactionAborted, UsageError
+from tests.support.databases import sql
+from tests.support.engines import Application, save
+
+pytestmark = pytest.mark.parametrize("app", ["psycopg", "psycopg2"], indirect=True)
+
+LOCAL = text("SET LOCAL search_path = tenant")
+
+
+@pytest.fixture(autouse=True)
+def tenant(app: Application) -> Iterator[None]:
+    sql(
+        app.db.look,
+        "CREATE SCHEMA tenant; CREATE TABLE tenant.item (LIKE item); CREATE FUNCTION tenant.choose() RETURNS text "
+        "LANGUAGE sql AS $$SELECT set_config('search_path', 'tenant', true)$$",
+    )
+    yield
+    app.db.stack.close()
+    sql(app.db.look, "DROP SCHEMA tenant CASCADE")
+
+
+def rows(app: Application) -> tuple[list[str], list[str]]:
+    """Return the rows in the tenant's schema, and those in the public schema."""
+    return [name for (name,) in sql(app.db.look, "SELECT name FROM tenant.item ORDER BY 1")], app.db.rows()
+
+
+@pytest.mark.parametrize(
+    "choose",
+    [LOCAL, text("set local schema 'tenant'"), select(func.set_config("search_path", "tenant", True))],
+)
+def test_a_local_setting_ends_at_the_provisional_commit(app: Application, choose: Any) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(choose)
+        save(session, "a")
+        session.execute(text("SELECT 1"))
+        session.rollback()
+        save(session, "b")
+    assert rows(app) == (["a"], ["b"])
+
+
+def test_a_local_role_and_variable_end_at_the_provisional_commit(app: Application) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text("SET LOCAL app.tenant = 'ada'; SET LOCAL ROLE pg_monitor"))
+        session.commit()
+        assert tuple(session.execute(text("SELECT current_user, current_setting('app.tenant')")).one()) == (
+            "coordlib",
+            "",
+        )
+
+
+@pytest.mark.parametrize(
+    "choose", ["SELECT tenant.choose()", "SELECT set_config('app.' || 'tenant', 'ada', true)"]
+)
+def test_no_statement_may_follow_the_commit_of_an_unknown_setting(app: Application, choose: str) -> None:
+    with app.refusing("cannot tell"), app.session() as session:
+        session.execute(text(choose))
+        save(session, "a")
+        save(session, "b")
+
+
+@pytest.mark.parametrize("choose", [LOCAL, text("SET search_path = tenant"), text("SELECT tenant.choose()")])
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_one_sessions_setting_never_applies_to_another(
+    app: Application, choose: Any, is_earlier: bool
+) -> None:
+    first = app.session()
+    if is_earlier:
+        first.execute(choose)
+    with app.refusing("cannot overlap|cannot tell"):
+        first.execute(text("SELECT 1") if is_earlier else choose)
+        save(app.session(), "a")
+
+
+def test_a_session_keeps_the_setting_that_it_had_before_the_transaction(app: Application) -> None:
+    session = app.session()
+    session.execute(LOCAL)
+    with app.committing():
+        save(session, "a")
+    session.execute(LOCAL)
+    with app.refusing("another connection"):
+        save(app.session(), "b")
+        save(session, "c")
+    assert rows(app) == (["a"], [])
+
+
+def test_a_connection_keeps_its_setting_after_a_commit_and_reports_its_loss_after_an_abort(
+    app: Application,
+) -> None:
+    with app.engine.connect() as connection:
+        with app.committing(), connection.begin():
+            connection.execute(text("SET search_path = tenant"))
+        with app.aborting(), connection.begin():
+            assert connection.scalar(text("SHOW search_path")) == "tenant"
+            connection.execute(text("SET search_path = public"))
+        with pytest.raises(UsageError, match="ended with"):
+            connection.scalar(text("SHOW search_path"))
+
+
+def test_checkout_listeners_run_for_each_session(app: Application) -> None:
+    @event.listens_for(app.engine, "checkout")
+    def choose(connection: Any, *_: object) -> None:
+        if name in "ac":
+            sql(connection, LOCAL.text)
+
+    name = "b"
+    with app.committing():
+        for name in "abc":
+            save(app.session(), name)
+    assert rows(app) == (["a", "c"], ["b"])
+
+
+def test_a_session_inherits_no_setting_if_it_expects_a_new_connection(app: Application) -> None:
+    app.register(poolclass=NullPool)
+    with app.refusing("would inherit 'search_path'"), app.session() as session:
+        session.execute(text("SET search_path = tenant"))
+        save(session, "a")
+        save(session, "b")
+
+    @event.listens_for(app.engine, "connect")
+    def choose(connection: Any, _: object) -> None:
+        sql(connection, f"SET search_path = {schema}")
+        connection.commit()
+
+    schema = "tenant"
+    with app.committing():
+        save(session, "a")
+        save(session, "b")
+    with app.refusing("another database, search path or role"):
+        save(session, "c")
+        schema = "public"
+        save(session, "d")
+    assert rows(app) == (["a", "b"], [])
+
+
+def test_a_read_only_mode_ends_at_the_provisional_commit(app: Application) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text("SET TRANSACTION READ ONLY"))
+        session.commit()
+        save(session, "a")
+    assert app.db.rows() == ["a"]
+
+
+def test_a_deferred_trigger_does_not_run_with_another_search_path(app: Application) -> None:
+    sql(
+        app.db.look,
+        "CREATE TABLE tenant.event (n int); CREATE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS "
+        "$$BEGIN INSERT INTO item VALUES ('audit'); RETURN NULL; END$$; CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON "
+        "tenant.event INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION tenant.audit()",
+    )
+    with (
+        pytest.raises(TransactionAborted, match="deferred"),
+        app.committing(),
+        app.engine.begin() as connection,
+    ):
+        connection.execute(LOCAL)
+        connection.execute(text("INSERT INTO event VALUES (1)"))
+
+
+def test_the_first_session_chooses_the_isolation_level(app: Application) -> None:
+    session, show, options = (
+        app.session(),
+        text("SHOW transaction_isolation"),
+        {"isolation_level": "SERIALIZABLE"},
+    )
+    for choose in (
+        lambda: session.connection(execution_options=options),
+        lambda: session.execute(text("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")),
+    ):
+        with app.aborting():
+            choose()
+            save(session, "a")
+            assert session.scalar(show) == "serializable"
+    with app.refusing("isolation level"):
+        assert session.scalar(show) == "read committed"
+        session.commit()
+        session.connection(execution_options=options).execute(show)
+
+
+def test_a_handler_cannot_retry_a_serialization_failure_on_the_old_snapshot(app: Application) -> None:
+    app.register(isolation_level="REPEATABLE READ")
+    order = save(session := app.session(), "a")
+    with app.refusing("could not serialize"):
+        session.refresh(order)
+        sql(app.db.look, "UPDATE item SET name = 'b'")
+        with pytest.raises(OperationalError):
+            session.execute(text("DELETE FROM item"))
+        session.rollback()
+        session.execute(text("DELETE FROM item"))
+
+
+def test_an_advisory_lock_around_a_provisional_commit_is_kept_until_the_real_one(app: Application) -> None:
+    def handler() -> None:
+        with app.engine.connect() as locker:
+            locker.execute(text("SELECT pg_advisory_lock(7)"))
+            save(app.session(), "a")
+            locker.execute(text("SELECT pg_advisory_unlock(7)"))
+
+    with app.committing():
+        app.call(handler)
+        assert sql(app.db.look, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
+    assert sql(app.db.look, "SELECT pg_try_advisory_xact_lock(7), name FROM item") == [(True, "a")]
+
+
+def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an_advisory_lock(
+    app: Application,
+) -> None:
+    """The rollback of the final read is sent with the vote, and must not undo the vote's check for such locks."""
+
+    def handler() -> None:
+        with app.session() as session:
+            session.execute(text("SELECT pg_advisory_lock(7)"))
+            session.refresh(save(session, "a"))
+
+    with pytest.raises(TransactionAborted, match="advisory"), app.committing():
+        app.call(handler)
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_rollback_undoes_a_write_that_is_hidden_in_a_view(app: Application, is_last: bool) -> None:
+    sql(
+        app.db.look,
+        "CREATE FUNCTION tenant.write() RETURNS text LANGUAGE sql AS $$INSERT INTO item VALUES ('hidden') RETURNING name$$; "
+        "CREATE VIEW tenant.writer AS SELECT tenant.write()",
+    )
+    with app.committing(), app.session() as session:
+        save(session, "a")
+        session.execute(text("SELECT * FROM tenant.writer"))
+        session.rollback()
+        if not is_last:
+            save(session, "b")
+    assert app.db.rows() == (["a"] if is_last else ["a", "b"])
+
+
+def test_closing_a_session_frees_its_tables_if_the_transaction_has_only_read(app: Application) -> None:
+    with app.committing():
+        with app.session() as session:
+            session.execute(text("SELECT * FROM item"))
+        with app.db.connect() as other:
+            sql(other, "LOCK TABLE item NOWAIT")
+
+
+def test_a_commit_on_the_drivers_connection_after_the_last_read_is_reported(app: Application) -> None:
+    with pytest.raises(HeuristicOutcome, match="stays committed"), app.committing():
+        with app.session() as session:
+            save(session, "a")
+            driver = session.connection().execute(text("SELECT 1")).cursor.connection
+        sql(driver, "COMMIT; BEGIN")
+    assert app.db.rows() == ["a"]
+
+
+def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Application) -> None:
+    app.register(isolation_level="REPEATABLE READ")
+    with app.committing(), app.session() as session:
+        session.execute(text("LOCK TABLE tenant.item"))
+        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        assert session.scalar(text("SELECT name FROM item")) == "a"
+
+
+@pytest.mark.parametrize(
+    "script", ["SET LOCAL lock_timeout = '1s'; LOCK TABLE item", "LOCK TABLE item; DELETE FROM item"]
+)
+def test_lock_table_in_a_script_is_refused_if_the_snapshot_would_precede_it(
+    app: Application, script: str
+) -> None:
+    with app.committing(), app.engine.begin() as connection:
+        connection.execute(text(script))
+    app.register(isolation_level="REPEATABLE READ")
+    with app.refusing("already has a snapshot"):
+        app.session().execute(text(script))

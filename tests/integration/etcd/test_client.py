@@ -1,0 +1,216 @@
+"""The client against real etcd servers."""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+import trustme
+
+from coordlib.config.model import EtcdAddress
+from coordlib.errors import ConfigError, StartError
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.requests import (
+    Compare,
+    DeleteOp,
+    EtcdReply,
+    EtcdRequest,
+    Failed,
+    GetOp,
+    GrantLease,
+    Item,
+    PutOp,
+    RenewLease,
+    RevokeLease,
+    Txn,
+    WatchRange,
+    WatchReply,
+)
+from coordlib.testing.etcd import EtcdCluster
+from tests.support.etcd import etcdctl, servers
+from tests.support.programs import pause
+
+PUT = Txn((), (PutOp(b"k", b"v"),))
+PASSWORD = "open-sesame"
+
+
+def client_of(url: str, cluster: str = "shop") -> closing[EtcdClient]:
+    return closing(EtcdClient(EtcdAddress.parse(url, cluster)))
+
+
+def replies(client: EtcdClient, request: EtcdRequest) -> Iterator[EtcdReply]:
+    queue: SimpleQueue[EtcdReply] = SimpleQueue()
+    client.send(request, queue.put)
+    return iter(lambda: queue.get(timeout=30), None)
+
+
+def test_an_address_hides_its_password() -> None:
+    address = EtcdAddress.parse(f"etcds://me:{PASSWORD}%40@a,[::1]:7/teams/x/?ca_file=/ca.pem", "shop")
+    assert (address.servers, address.prefix) == ((("a", 2379), ("::1", 7)), b"/teams/x/shop/")
+    assert (address.user, address.password, address.ca_file) == ("me", f"{PASSWORD}@", "/ca.pem")
+    assert str(address) == "etcds://a:2379,[::1]:7/teams/x"
+    assert PASSWORD not in repr(address)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://me:{}@a",
+        "etcd://me:1/{}@a",
+        "etcd://me:{}",
+        "etcd://{}@a",
+        "etcd://a?password={}",
+        "etcd://me:{}@a?password_file=x",
+        "etcd://a?ca_file=x",
+        "etcds://a?key_file=x",
+        "etcd://a:70000",
+        "etcd://a,etcd://b",
+    ],
+)
+def test_a_wrong_address_is_refused_without_repeating_it(url: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        EtcdAddress.parse(url.format(PASSWORD), "shop")
+    assert PASSWORD not in str(caught.value)
+
+
+@pytest.mark.slow
+def test_each_request_has_the_effect_that_its_docstring_states(etcd_url: str) -> None:
+    with client_of(etcd_url.replace("//", "//me:not-needed@127.0.0.1:1,")) as client:
+        lease = client.ask(GrantLease(60))
+        create = Txn(
+            (Compare(b"a", b""),), (PutOp(b"a", b"1", lease.lease), PutOp(b"b", b"2"), PutOp(b"c", b"3"))
+        )
+        revision = client.ask(create).revision
+        assert client.ask(create) == (revision, False, ())
+        changes = replies(client, WatchRange(b"a", b"b", revision))
+        assert next(changes) == WatchReply((Item(b"a", b"1"),))
+        found = client.ask(
+            Txn((Compare(b"b", b"2"),), (GetOp(b"a", b"z", 1), DeleteOp(b"b"), GetOp(b"b"), GetOp(b"c")))
+        )
+        assert found.items == ((b"a", b"1"), (b"c", b"3"))
+        assert client.ask(RenewLease(lease.lease)) == lease
+        for kind in (RevokeLease, RevokeLease, RenewLease):
+            assert client.ask(kind(lease.lease)) == (lease.lease, 0)
+        assert next(changes) == WatchReply((Item(b"a", b""),))
+        with pytest.raises(StartError, match="lease not found"):
+            client.ask(create)
+
+
+@pytest.mark.slow
+def test_a_watch_on_a_silent_server_ends_and_requests_go_to_another(etcd: EtcdCluster, etcd_url: str) -> None:
+    with client_of(etcd_url) as client:
+        client.refresh()
+        changes = replies(client, WatchRange(b"a", b"z", client.ask(PUT).revision))
+        assert isinstance(next(changes), WatchReply)
+        leader = etcd.leader()
+        pause(leader.pid)
+        try:
+            assert isinstance(next(changes), Failed)
+            assert "problem" in client.status()["servers"][leader.address]
+            assert client.ask(PUT).is_done
+        finally:
+            leader.kill()
+            etcd.start()
+
+
+@pytest.mark.slow
+def test_servers_of_two_clusters_are_noticed(etcd: EtcdCluster) -> None:
+    with servers(count=1) as other, client_of(f"{etcd.url},{other.servers[0].address}") as client:
+        client.refresh()
+        assert "another etcd cluster" in client.status()["servers"][other.servers[0].address]["problem"]
+
+
+class Secured:
+    """A server with TLS, client certificates, and a user who may use only the keys of the cluster "shop"."""
+
+    def __init__(self, etcd: EtcdCluster, files: str) -> None:
+        self.etcd, self._files = etcd, files
+        options = f"ca_file={files}/ca&cert_file={files}/pem&key_file={files}/pem"
+        self.url = f"etcds://me:{PASSWORD}@{etcd.servers[0].address}?{options}"
+        self.etcdctl("user add root:root")
+        self.etcdctl(f"user add me:{PASSWORD}")
+        self.etcdctl("role add shop")
+        self.etcdctl("role grant-permission shop --prefix readwrite /coordlib/shop/")
+        self.etcdctl("user grant-role me shop")
+        self.etcdctl("auth enable")
+
+    def etcdctl(self, command: str, typed: str = "") -> str:
+        files = self._files
+        return etcdctl(
+            self.etcd,
+            f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}",
+            typed,
+        )
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    files, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
+    authority.cert_pem.write_to_path(files / "ca")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "pem")
+    options = f"--cert-file={files}/pem --key-file={files}/pem --trusted-ca-file={files}/ca --client-cert-auth --bcrypt-cost=4"
+    with servers(*options.split(), count=1) as etcd:
+        yield Secured(etcd, str(files))
+
+
+@pytest.mark.slow
+def test_a_token_is_renewed_and_never_logged(secured: Secured, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    with client_of(secured.url) as client:
+        client.ask(PUT)
+        secured.etcdctl("user passwd me --interactive=false", PASSWORD)  # ends the user's tokens
+        revision = client.ask(PUT).revision
+        secured.etcdctl("user passwd me --interactive=false", PASSWORD)
+        assert isinstance(next(replies(client, WatchRange(b"a", b"z", revision))), WatchReply)
+    assert PASSWORD not in caplog.text
+    assert "token" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pattern", "replacement", "advice", "is_final"),
+    [
+        ("me:", "me:wrong-", "refuses the user or the password", True),
+        ("me:.*@", "", "Check the user", True),
+        ("me:.*@(.*)", r"me@\1&password_file=/missing", "cannot read password_file", True),
+        (r"\?", "/other?", "--prefix readwrite /other/shop/", True),
+        ("ca_file=[^&]*", "", "certificate is not trusted", True),
+        ("127.0.0.1", "localhost", "certificate is not trusted", True),
+        ("cert_file=", "cert_file=/missing", "cannot use cert_file", True),
+        ("&cert_file=.*", "", "accept cert_file?", False),
+        (r"etcds(.*)\?.*", r"etcd\1", "write etcds://", False),
+        (r":\d+\?", ":1?", "is it running?", False),
+    ],
+)
+def test_a_wrong_setting_is_named(
+    secured: Secured, pattern: str, replacement: str, advice: str, is_final: bool
+) -> None:
+    with client_of(re.sub(pattern, replacement, secured.url)) as client:
+        failure = next(replies(client, PUT))
+    assert isinstance(failure, Failed)
+    assert advice in failure.reason
+    assert PASSWORD not in failure.reason
+    assert failure.is_final == is_final
+
+
+@pytest.mark.slow
+def test_the_late_answer_of_a_name_server_is_used(etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers, look_up = threading.Semaphore(0), socket.getaddrinfo
+
+    def look_up_late(*arguments: Any, **options: Any) -> Any:
+        answers.acquire(timeout=10)
+        return look_up(*arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up_late)
+    with client_of(f"etcd://{etcd.servers[0].address}/late".replace("127.0.0.1", "localhost")) as client:
+        with pytest.raises(StartError, match="in time"):
+            client.ask(PUT)
+        answers.release()
+        assert client.ask(PUT).is_done

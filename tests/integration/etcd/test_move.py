@@ -1,0 +1,187 @@
+"""`coordlib move`, and a restore into etcd, with real servers and directories."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordlib import Cluster, StartError
+from coordlib.cli import main
+from coordlib.node.etcd_log.client import EtcdClient
+from coordlib.node.etcd_log.requests import PutOp, Txn
+from tests.integration.cli.conftest import SECRET, Members, _no_settings, solo, three
+from tests.support.etcd import etcdctl, servers
+from tests.support.programs import until
+
+__all__ = ["_no_settings", "solo", "three"]  # fixtures
+pytestmark = pytest.mark.slow
+
+
+class Operator:
+    def __init__(self, url: str, capsys: pytest.CaptureFixture[str]) -> None:
+        self.url = url
+        self._capsys = capsys
+
+    def run(self, environment: dict[str, str], *arguments: str) -> str:
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in environment.items():
+                patch.setenv(name, value)
+            main([*arguments, "--timeout=0.1"])
+        return "".join(self._capsys.readouterr())
+
+    def move(self, way: str, members: Members, name: str = "solo") -> str:
+        return self.run(
+            members.environment,
+            "move",
+            f"--{way}={self.url}",
+            f"--node={name}",
+            f"--data-dir={members.directory / name}",
+        )
+
+    def member(self) -> Cluster:
+        return Cluster("shop", log=self.url, secret=SECRET)
+
+
+@pytest.fixture
+def operator(etcd_url: str, capsys: pytest.CaptureFixture[str]) -> Operator:
+    return Operator(etcd_url, capsys)
+
+
+def work(cluster: Cluster, earlier: list[tuple[int, int, int]]) -> None:
+    """Check that all earlier work is there, and that token, id and revision have risen."""
+    stock, flags = cluster.map("stock"), cluster.map("flags", consistency="eventual")
+    assert len(stock) == len(flags) == len(earlier)
+    with cluster.lock("invoice", timeout=0) as grant:
+        numbers = (grant.token, int(cluster.ids().mint()), stock.put(str(len(earlier)), os.urandom(300_000)))
+    flags[str(len(earlier))] = True
+    flags.flush()
+    orders = cluster.stream("orders")
+    assert [event.data["number"] for event in orders.read()] == list(range(len(earlier)))
+    orders.append([("Placed", {"number": len(earlier), "padding": bytes(300_000)})])
+    assert all(old < new for before in earlier for old, new in zip(before, numbers, strict=True))
+    earlier.append(numbers)
+
+
+def can_start(cluster: Cluster) -> bool:
+    try:
+        with cluster:
+            return True
+    except StartError as error:
+        assert "give that address as log" in str(error) or "is closed" in str(error)
+        return False
+
+
+def test_a_cluster_moves_to_etcd_and_back(three: Members, operator: Operator, tmp_path: Path) -> None:
+    done: list[Any] = []
+    work(three.clusters["a"], done)
+    three.close("c")
+    work(three.clusters["a"], done)
+    three.close()
+    assert "NOT complete" in operator.move("to", three, "a")
+    assert "at a or b" in operator.move("to", three, "c")  # a quorum has voted, but this log is old
+    assert not can_start(operator.member())
+    assert "is complete" in operator.move("to", three, "a")
+    target = Members(["solo"], tmp_path / "back")
+    with operator.member() as cluster:
+        work(cluster, done)
+        assert "is complete" in operator.move("to", three, "b")
+        assert "the cluster is running" in operator.move("from", target)
+    assert not any(can_start(three.make(name)) for name in "abc")
+    assert "is not empty" in operator.move("from", three, "a")
+    assert "moved into" in operator.move("from", target)
+    assert "it has moved" in operator.move("from", Members(["solo"], tmp_path / "twice"))
+    assert not can_start(operator.member())
+    with target.make("solo") as cluster:
+        work(cluster, done)
+    assert "has a cluster under" in operator.move("to", target)
+    assert can_start(target.make("solo"))
+    operator.url += "/twice"
+    assert "moved to" in operator.move("to", three, "a")
+
+
+def test_a_move_may_crash_after_each_write(
+    solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done: list[Any] = []
+    work(solo.clusters["solo"], done)
+    solo.close()
+    ask, writes_left = EtcdClient.ask, 0
+
+    def ask_and_crash(client: EtcdClient, txn: Txn) -> Any:
+        nonlocal writes_left
+        reply = ask(client, txn)
+        writes_left -= any(isinstance(operation, PutOp) for operation in txn.operations)
+        if not writes_left:
+            raise KeyboardInterrupt
+        return reply
+
+    monkeypatch.setattr(EtcdClient, "ask", ask_and_crash)
+    for count in itertools.count(1):
+        writes_left = count
+        if "interrupted" not in operator.move("to", solo):
+            break
+        assert not (can_start(operator.member()) and can_start(solo.make("solo")))
+    assert count > 6
+    with operator.member() as cluster:
+        work(cluster, done)
+    shutil.rmtree(solo.directory)
+    for count in (1, 2):
+        writes_left = count
+        assert "interrupted" in operator.move("from", solo)
+        assert not can_start(operator.member())
+    with solo.make("solo") as cluster:
+        work(cluster, done)
+
+
+def test_a_cluster_with_too_many_events_stays(
+    solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COORDLIB_ETCD_EVENTS_LIMIT", "10")
+    solo.clusters["solo"].stream("orders").append([("Placed", {})])
+    solo.close()
+    assert "exceed etcd_events_limit" in operator.move("to", solo)
+    assert can_start(solo.make("solo"))
+
+
+def test_a_backup_is_restored_under_another_path(operator: Operator, tmp_path: Path) -> None:
+    def run(*arguments: str) -> str:
+        return operator.run(
+            {"COORDLIB_CLUSTER": "shop", "COORDLIB_SECRET": SECRET, "COORDLIB_LOG": operator.url}, *arguments
+        )
+
+    done: list[Any] = []
+    file = str(tmp_path / "backup")
+    with operator.member() as cluster:
+        work(cluster, done)
+        cluster.backup(file)
+        work(cluster, done)
+    assert "has a cluster under" in run("restore", file, "--original-is-stopped")
+    operator.url += "/second"
+    assert "restored" in run("restore", file, "--original-is-stopped")
+    with operator.member() as cluster:
+        work(cluster, done[1:])
+
+
+def test_a_restore_of_etcd_is_noticed_and_the_rest_can_move_out(operator: Operator, tmp_path: Path) -> None:
+    done: list[Any] = []
+    target = Members(["solo"], tmp_path)
+    with servers(count=1) as etcd:
+        operator.url, (server,) = etcd.url, etcd.servers
+        with operator.member() as cluster:
+            work(cluster, done)
+            etcdctl(etcd, f"snapshot save {tmp_path}/etcd.db")
+            work(cluster, done)
+            server.kill()
+            shutil.rmtree(server.directory / "data")
+            etcdctl(etcd, f"snapshot restore {tmp_path}/etcd.db --data-dir={server.directory}/data")
+            etcd.start()
+            until(lambda: not cluster._node.is_alive())
+        assert not can_start(operator.member())
+        until(lambda: "is running" not in operator.move("from", target))
+    with target.make("solo") as cluster:
+        work(cluster, done[1:])

@@ -1,0 +1,74 @@
+"""Both transports pass the common suite, with every kind of address."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from coordlib.wire.transport import FrameTransport, RouteEnded, TransportSettings
+from coordlib_memory import MemoryTransport
+from coordlib_zmq import ZmqTransport
+from tests.support.conformance.transport import TransportSuite, pump
+
+
+class Suite(TransportSuite):
+    """Also what the contract leaves to each transport."""
+
+    def test_the_end_of_a_route_is_reported_without_a_reply(self) -> None:
+        server, client, connection, route = self.open_route()
+        client.transport.disconnect(connection)
+        pump(server, client, until=lambda: server.saw(RouteEnded(0, route)))
+
+
+class TestMemory(Suite):
+    def make(self, settings: TransportSettings) -> FrameTransport:
+        return MemoryTransport(settings)
+
+    def endpoint(self) -> str:
+        return "memory://*"
+
+    def dead_endpoint(self) -> str:
+        return "memory://nobody"
+
+
+class TestTcp(Suite):
+    def make(self, settings: TransportSettings) -> FrameTransport:
+        return ZmqTransport(settings)
+
+    def endpoint(self) -> str:
+        return "tcp://127.0.0.1:0"
+
+    def dead_endpoint(self) -> str:
+        return "tcp://127.0.0.1:1"
+
+
+class TestTcpOverIPv6(TestTcp):
+    """With literal IPv6 addresses."""
+
+    def endpoint(self) -> str:
+        return "tcp://[::1]:0"
+
+    def dead_endpoint(self) -> str:
+        return "tcp://[::1]:1"
+
+
+class TestIpc(TestTcp):
+    """Over Unix sockets, as between an application and its node process."""
+
+    @pytest.fixture(autouse=True)
+    def _folder(self, tmp_path: Path) -> None:
+        self._path = tmp_path
+        self._count = 0
+
+    def endpoint(self) -> str:
+        self._count += 1
+        return f"ipc://{self._path}/{self._count}.sock"
+
+    def dead_endpoint(self) -> str:
+        return f"ipc://{self._path}/nobody.sock"
+
+    @pytest.mark.skip(reason="an ipc path has one listener with the first key: see coordlib_zmq.listen")
+    def test_a_secret_can_be_changed_one_node_after_the_other(
+        self, acceptor: list[str], dialler: list[str]
+    ) -> None: ...

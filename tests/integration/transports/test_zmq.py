@@ -1,0 +1,480 @@
+"""The ZeroMQ transport beyond the common contract: addresses, settings, descriptors and waiting."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import zmq
+
+from coordlib.errors import ConfigError, StartError
+from coordlib.system import Waker
+from coordlib.wire.transport import (
+    ConnectionDown,
+    ConnectionUp,
+    HandshakeFailed,
+    TransportKeys,
+    TransportSettings,
+)
+from coordlib_zmq import ZmqTransport, options
+from coordlib_zmq.listen import Endpoint, parse_endpoint
+from coordlib_zmq.raw import identify
+from tests.support.conformance.transport import Station, cluster_keys, pump
+from tests.support.programs import no_free_descriptors
+
+
+def _settings(**settings: Any) -> TransportSettings:
+    return TransportSettings(**{"keys": [cluster_keys()], "reconnect_interval_ms": 20, **settings})
+
+
+@pytest.fixture
+def server() -> Iterator[Station]:
+    endpoint = Station(ZmqTransport(_settings()))
+    yield endpoint
+    endpoint.transport.close()
+
+
+@pytest.fixture
+def client() -> Iterator[Station]:
+    endpoint = Station(ZmqTransport(_settings()))
+    yield endpoint
+    endpoint.transport.close()
+
+
+# -- addresses -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "address"),
+    [
+        ("tcp://10.0.0.1:7400", Endpoint("tcp", "10.0.0.1", 7400, "")),
+        ("tcp://*:0", Endpoint("tcp", "*", 0, "")),
+        ("tcp://node.example:7400", Endpoint("tcp", "node.example", 7400, "")),
+        ("tcp://[fd00::1]:7400", Endpoint("tcp", "fd00::1", 7400, "")),
+        ("ipc:///run/app/node.sock", Endpoint("ipc", "", 0, "/run/app/node.sock")),
+    ],
+)
+def test_endpoints_are_parsed(endpoint: str, address: Endpoint) -> None:
+    assert parse_endpoint(endpoint) == address
+
+
+@pytest.mark.parametrize(
+    "endpoint",
+    [
+        "",
+        "tcp",
+        "tcp://",
+        "tcp://host",
+        "tcp://:1",
+        "tcp://h:-1",
+        "tcp://h:65536",
+        "tcp://h:٣",
+        "tcp://fd00::1:7400",
+        "ipc://",
+        "udp://h:1",
+        "inproc://x",
+        "h:7400",
+        "tcp:/h:1",
+    ],
+)
+def test_other_endpoints_are_refused_with_an_example(endpoint: str) -> None:
+    with pytest.raises(ConfigError, match=r"tcp://10\.0\.0\.1:7400"):
+        parse_endpoint(endpoint)
+
+
+def test_the_bound_endpoint_has_the_real_port(server: Station) -> None:
+    """Port 0 asks for a free one. It works with one key and with several."""
+    several = ZmqTransport(_settings(keys=[cluster_keys("new"), cluster_keys("old")]))
+    for transport in (server.transport, several):
+        bound = transport.bind("tcp://127.0.0.1:0")
+        assert bound.startswith("tcp://127.0.0.1:")
+        assert int(bound.rpartition(":")[2]) > 0
+    several.close()
+
+
+class NameServer:
+    """Answers `socket.getaddrinfo` from a table, or not at all."""
+
+    def __init__(self) -> None:
+        self.addresses: dict[str, list[str]] = {}
+        self.answers = threading.Event()
+        self.answers.set()
+        self.asked = 0
+
+    def __call__(self, host: bytes, port: object, *_: object, **__: object) -> list[tuple[Any, ...]]:
+        self.asked += 1
+        self.answers.wait()
+        addresses = self.addresses.get(host.decode())
+        if addresses is None:
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+        return [(0, 0, 0, "", (address, port)) for address in addresses]
+
+
+@pytest.fixture
+def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
+    server = NameServer()
+    monkeypatch.setattr(socket, "getaddrinfo", server)
+    yield server
+    server.answers.set()
+
+
+def test_a_lookup_imports_nothing() -> None:
+    """It runs in a thread. A fork in the middle of an import leaves the child without the module, for ever."""
+    code = (
+        "import sys; from coordlib_zmq.names import find_addresses; before = set(sys.modules); "
+        "find_addresses('localhost'); assert set(sys.modules) == before"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_connecting_to_a_host_name_works(server: Station, client: Station) -> None:
+    port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
+    connection = client.transport.connect(f"tcp://localhost:{port}")
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+
+
+@pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
+def test_a_host_name_may_have_only_an_ipv6_address(
+    client: Station, names: NameServer, secrets: list[str]
+) -> None:
+    """For the member that listens there, and for those that connect. `*` listens for both versions of IP."""
+    names.addresses["six.example"] = ["::1"]
+    for host in ("six.example", "*"):
+        server = Station(ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets])))
+        port = server.transport.bind(f"tcp://{host}:0").rpartition(":")[2]
+        connection = client.transport.connect(f"tcp://six.example:{port}")
+        pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))  # noqa: B023
+        server.transport.close()
+
+
+def test_all_addresses_of_a_host_name_are_tried(server: Station, client: Station, names: NameServer) -> None:
+    """Nobody listens at the first one. A member listens at all addresses that belong to its machine."""
+    port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
+    names.addresses["two.example"] = ["::1", "127.0.0.1"]
+    connection = client.transport.connect(f"tcp://two.example:{port}")
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+
+    names.addresses["own.example"] = ["192.0.2.1", "127.0.0.1", "::1"]
+    port = server.transport.bind("tcp://own.example:0").rpartition(":")[2]
+    for address in ("127.0.0.1", "[::1]"):
+        connection = client.transport.connect(f"tcp://{address}:{port}")
+        pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))  # noqa: B023
+
+
+def test_a_silent_name_server_disturbs_nobody(client: Station, names: NameServer) -> None:
+    """Frames of other connections arrive, and a known host is connected again at its last address."""
+    names.addresses["known.example"] = ["127.0.0.1"]
+    server = Station(ZmqTransport(_settings()))
+    bound = server.transport.bind("tcp://127.0.0.1:0")
+    connection = client.transport.connect(f"tcp://known.example:{bound.rpartition(':')[2]}")
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+    names.answers.clear()
+    unknown = client.transport.connect("tcp://unknown.example:1")
+    server.transport.close()
+    pump(client, until=lambda: client.saw(ConnectionDown(connection)))
+    client.events.clear()
+    server = Station(ZmqTransport(_settings()))
+    server.transport.bind(bound)
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+    assert client.transport.send(connection, b"frame")
+    pump(server, client, until=lambda: server.frames)
+    assert names.asked == 3  # one lookup of a host at a time
+    assert client.failures() == []
+    server.transport.close()
+
+    names.answers.set()
+    pump(client, until=client.failures)
+    assert client.failures()[0] == HandshakeFailed(unknown, "tcp://unknown.example:1", "no-address")
+
+
+def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> None:
+    """Each attempt to connect asks for its address again. A name without an address is tried again, too."""
+    server = Station(ZmqTransport(_settings()))
+    port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
+    connection = client.transport.connect(f"tcp://moves.example:{port}")
+    pump(client, until=client.failures)
+    names.addresses["moves.example"] = ["::1"]
+    asked = names.asked
+    pump(client, until=lambda: names.asked > asked + 2)
+    names.addresses["moves.example"] = ["127.0.0.1"]
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+    server.transport.close()
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "word"),
+    [
+        ("tcp://192.0.2.1:0", "does not belong to this machine"),
+        ("tcp://no-such-host.invalid:0", "cannot be looked up"),
+        (f"tcp://{'x' * 70}:0", "cannot be looked up"),
+        ("ipc:///no/such/folder/node.sock", "folder"),
+        (f"ipc:///tmp/{'x' * 200}.sock", "longer"),
+    ],
+)
+@pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
+def test_the_error_explains_why_an_address_cannot_be_used(
+    endpoint: str, word: str, secrets: list[str]
+) -> None:
+    transport = ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets]))
+    with pytest.raises(StartError, match=word):
+        transport.bind(endpoint)
+    transport.close()
+
+
+def test_the_socket_file_of_a_dead_process_is_replaced(
+    server: Station, client: Station, tmp_path: Path
+) -> None:
+    """A crash leaves the file behind. The next start must work without help."""
+    path = tmp_path / "node.sock"
+    with socket.socket(socket.AF_UNIX) as dead:
+        dead.bind(str(path))
+    assert server.transport.bind(f"ipc://{path}") == f"ipc://{path}"
+    connection = client.transport.connect(f"ipc://{path}")
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+    server.transport.close()
+    assert not path.exists()
+
+
+def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) -> None:
+    """A wrong path must not delete a file."""
+    path = tmp_path / "notes.txt"
+    path.write_text("keep me")
+    with pytest.raises(StartError, match="not a socket"):
+        server.transport.bind(f"ipc://{path}")
+    assert path.read_text() == "keep me"
+
+
+# -- settings --------------------------------------------------------------------------------------
+
+
+def test_the_wrong_listener_of_two_costs_no_interval() -> None:
+    """Half of the first attempts fail. Fewer than 35 of 40 connections come up once in 100 million runs."""
+    keys = [cluster_keys("new"), cluster_keys()]
+    server = Station(ZmqTransport(_settings(keys=keys)))
+    client = Station(
+        ZmqTransport(_settings(reconnect_interval_ms=600_000, reconnect_interval_ms_max=600_000))
+    )
+    with closing(server.transport), closing(client.transport):
+        bound = server.transport.bind("tcp://127.0.0.1:0")
+        for _ in range(40):
+            client.transport.connect(bound)
+        pump(server, client, until=lambda: sum(type(event) is ConnectionUp for event in client.events) >= 35)
+
+
+def test_keys_are_required() -> None:
+    with pytest.raises(ConfigError, match="secret"):
+        ZmqTransport(TransportSettings())
+
+
+def test_invalid_keys_and_limits_are_refused() -> None:
+    """The constructor raises and names the setting."""
+    with pytest.raises(ConfigError, match="32 bytes"):
+        ZmqTransport(TransportSettings(keys=[TransportKeys(b"x" * 32, b"x" * 31, b"x" * 32, b"x" * 32)]))
+    with pytest.raises(ConfigError, match="bulk_queue_frames_max"):
+        ZmqTransport(_settings(bulk_queue_frames_max=0))
+
+
+def test_the_constructor_opens_nothing() -> None:
+    """It opens no descriptor and starts no thread, so a module may call it during import."""
+    descriptors, threads = set(os.listdir("/proc/self/fd")), set(threading.enumerate())
+    transport = ZmqTransport(_settings())
+    # What earlier tests have left may end at any time.
+    assert set(os.listdir("/proc/self/fd")) <= descriptors
+    assert set(threading.enumerate()) <= threads
+    transport.close()
+
+
+def test_close_closes_every_descriptor(server: Station, client: Station) -> None:
+    """Also after failed and repeated connections, and after a wake-up before the first poll."""
+    bound = server.transport.bind("tcp://127.0.0.1:0")
+    descriptors = len(os.listdir("/proc/self/fd"))
+    for _ in range(3):
+        stranger = Station(ZmqTransport(_settings(keys=[cluster_keys("another")], reconnect_interval_ms=1)))
+        stranger.transport.wake()
+        for _ in range(3):
+            stranger.transport.connect(bound)
+        pump(server, stranger, until=lambda: len(stranger.failures()) >= 6)  # noqa: B023
+        stranger.transport.close()
+    deadline = time.monotonic() + 10
+    while len(os.listdir("/proc/self/fd")) > descriptors and time.monotonic() < deadline:
+        server.transport.poll(0.01)
+    assert len(os.listdir("/proc/self/fd")) <= descriptors
+
+
+def test_connections_can_be_opened_and_closed_quickly(server: Station, client: Station) -> None:
+    """libzmq releases a closed socket late. This must not disturb the next one."""
+    bound = server.transport.bind("tcp://127.0.0.1:0")
+    for _ in range(300):
+        client.transport.disconnect(client.transport.connect(bound))
+    connection = client.transport.connect(bound)
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+    assert client.transport.counters()["dial_failed"] == 0
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_without_free_descriptors_a_connection_is_retried(
+    server: Station, client: Station, host: str
+) -> None:
+    """Neither connect nor poll raises."""
+    bound = server.transport.bind("tcp://127.0.0.1:0")
+    client.transport.poll(0)
+    first = client.transport.connect(bound)
+    pump(server, client, until=lambda: client.saw(ConnectionUp(first)))
+    with no_free_descriptors():
+        second = client.transport.connect(bound.replace("127.0.0.1", host))
+        client.transport.poll(0.05)
+    assert client.transport.counters()["dial_failed"] >= 1
+    pump(server, client, until=lambda: client.saw(ConnectionUp(second)))
+
+
+# -- waiting ---------------------------------------------------------------------------------------
+
+
+def test_a_router_pings_less_often_and_neither_end_expects_the_pings_of_the_other() -> None:
+    """Each end detects a dead connection with its own pings. A router may have thousands of peers."""
+    settings = _settings(heartbeat_interval_ms=4000)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as router:
+        options.set_dealer_options(dealer, settings, settings.keys[0], queue_frames_max=1, is_ipv6=False)
+        options.set_router_options(router, settings)
+        assert (dealer.heartbeat_ivl, dealer.heartbeat_ttl) == (4000, 0)
+        assert (router.heartbeat_ivl, router.heartbeat_ttl) == (20_000, 0)
+
+
+def test_an_idle_loop_sleeps(server: Station, client: Station) -> None:
+    """With one live connection and one that is refused, waiting takes almost no CPU time."""
+    connection = client.transport.connect(server.transport.bind("tcp://127.0.0.1:0"))
+    client.transport.connect("tcp://127.0.0.1:1")
+    pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
+    before = time.thread_time()
+    client.transport.poll(0.3)
+    server.transport.poll(0.3)
+    assert time.thread_time() - before < 0.05
+
+
+def test_many_wake_ups_take_one_system_call() -> None:
+    """A later wake-up works again."""
+    waker = Waker()
+    for _ in range(3):
+        for _ in range(100):
+            waker.wake()
+        assert os.read(waker.fileno, 8) in (b"\1\0\0\0\0\0\0\0", b"\1")
+        waker.clear()
+        with pytest.raises(BlockingIOError):
+            os.read(waker.fileno, 8)
+
+
+def test_wake_ups_during_close_do_not_fail(server: Station) -> None:
+    """Another thread may queue work while the node closes."""
+    server.transport.poll(0)
+    running = threading.Event()
+    ended = threading.Event()
+    errors: list[BaseException] = []
+
+    def wake_until_ended() -> None:
+        try:
+            while not ended.is_set():
+                server.transport.wake()
+                running.set()
+        except BaseException as exc:
+            errors.append(exc)
+
+    thread = threading.Thread(target=wake_until_ended)
+    thread.start()
+    running.wait()
+    server.transport.poll(1)
+    server.transport.close()
+    ended.set()
+    thread.join()
+    assert errors == []
+
+
+# -- descriptors -----------------------------------------------------------------------------------
+
+
+def test_a_reused_descriptor_is_left_alone() -> None:
+    """Cutting a closed connection must not cut another one with the same number."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        near = socket.create_connection(listener.getsockname())
+        raw = identify(near.fileno(), lambda twin: True, 0.0)
+        assert raw is not None
+        with near, socket.create_connection(listener.getsockname()) as other:
+            os.dup2(other.fileno(), near.fileno())  # closes the first connection, and reuses its number
+            assert not raw.cut()
+            raw.sample(1.0)
+            assert raw.undelivered == 0
+            other.sendall(b"still open")
+
+
+def test_only_our_own_connections_are_identified(tmp_path: Path) -> None:
+    """Not files, closed descriptors or sockets of the application."""
+    with (tmp_path / "file").open("w") as file:
+        assert identify(file.fileno(), lambda twin: True, 0.0) is None
+        closed = file.fileno()
+    assert identify(closed, lambda twin: True, 0.0) is None
+    with socket.socket() as other:
+        assert identify(other.fileno(), lambda twin: False, 0.0) is None
+
+
+def test_undelivered_bytes_are_counted() -> None:
+    """A small rate is ignored, because an idle connection receives heartbeats."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as sender,
+    ):
+        receiver, _ = listener.accept()
+        with receiver:
+            raw = identify(receiver.fileno(), lambda twin: True, 0.0)
+            assert raw is not None
+
+            def receive(size: int) -> None:
+                sender.sendall(b"x" * size)
+                receiver.recv(size, socket.MSG_WAITALL)
+
+            receive(100)
+            raw.sample(1.0)
+            assert raw.undelivered == 0
+            receive(50_000)
+            raw.sample(1.0)
+            assert raw.undelivered == 50_000
+            raw.delivered += 50_000
+            assert raw.take_delivered() == 0
+            # Bytes that were delivered before the sample still count as delivered.
+            receive(50_000)
+            raw.delivered += 50_000
+            raw.take_delivered()
+            raw.sample(1.0)
+            assert raw.undelivered == 0
+            # Nobody has read these bytes, so they take no memory of libzmq.
+            sender.sendall(b"x" * 50_000)
+            raw.sample(1.0)
+            assert raw.undelivered == 0
+
+
+def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
+    """If it claimed one of them as its own routing id, libzmq would abort the process."""
+    code = """
+from tests.support.conformance.transport import cluster_keys
+from coordlib.wire.transport import ConnectionUp, FrameReceived, TransportSettings
+from coordlib_zmq import ZmqTransport
+
+transport = ZmqTransport(TransportSettings(keys=[cluster_keys()]))
+connection = transport.connect(transport.bind("tcp://127.0.0.1:0"))
+while not any(type(event) is ConnectionUp for event in transport.poll(1)):
+    pass
+transport.send(connection, b"hello")
+while not (routes := [event.route for event in transport.poll(1) if type(event) is FrameReceived]):
+    pass
+print(routes)
+transport.close()
+"""
+    first, second = (subprocess.check_output([sys.executable, "-c", code]) for _ in range(2))
+    assert first != second

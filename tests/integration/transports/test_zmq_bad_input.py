@@ -1,0 +1,444 @@
+"""Bad input over real sockets, from unknown senders and from peers with the right keys.
+
+Each input is dropped and counted, and a good peer is still served afterwards.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import zmq
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coordlib.system import raise_limit
+from coordlib.testing.ports import free_port
+from coordlib.wire.transport import (
+    ConnectionDown,
+    ConnectionUp,
+    HandshakeFailed,
+    TransportKeys,
+    TransportSettings,
+)
+from coordlib_zmq import ZmqTransport
+from tests.support.conformance.transport import Station, cluster_keys, pump
+
+_FRAME_SIZE_BYTES_MAX = 65536
+_KEYS = cluster_keys()
+
+
+def _greeting(mechanism: bytes) -> bytes:
+    return b"\xff" + bytes(7) + b"\x01\x7f\x03\x00" + mechanism.ljust(20, b"\0") + bytes(32)
+
+
+MEMBER = """
+import os, resource, sys, time
+import coordlib
+from coordlib.wire.keys import generate_secret
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (512, 512))
+endpoint, secret = sys.argv[1], generate_secret(bytes)
+cluster = coordlib.Cluster("shop", node="a", members={"a": endpoint}, secret=secret, data_dir=sys.argv[2])
+with cluster:
+    print("up", flush=True)
+    sys.stdin.readline()
+    values = cluster.map("m")
+    for number in range(70):  # needs new files for the log, and snapshots
+        values["k"] = "x" * 500_000
+    with coordlib.connect(endpoint, cluster="shop", secret=secret) as client:
+        print(len(client.map("m")), client.stats()["problems"], flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_strangers_who_hold_connections_stop_nobody(tmp_path: Path) -> None:
+    """
+    They open 400 a second, and hold more than the process can have. The log opens new files, and clients connect.
+    """
+    port = free_port()
+    raise_limit()  # this process holds the other ends
+    held: list[socket.socket] = []
+    command = [sys.executable, "-c", MEMBER, f"tcp://127.0.0.1:{port}", str(tmp_path / "data")]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as member:
+        assert member.stdin is not None and member.stdout is not None
+        assert member.stdout.readline() == "up\n"
+
+        def connect_often() -> None:
+            while member.poll() is None:
+                with contextlib.suppress(OSError):
+                    held.append(socket.create_connection(("127.0.0.1", port), 1.0))
+                if len(held) > 900:
+                    held.pop(0).close()
+                time.sleep(1 / 400)
+
+        stranger = threading.Thread(target=connect_often)
+        stranger.start()
+        try:
+            while len(held) < 900:
+                time.sleep(0.01)
+            member.stdin.write("\n")
+            member.stdin.flush()
+            assert member.stdout.readline() == "1 []\n"
+        finally:
+            member.stdin.close()
+            member.wait(30)
+            stranger.join()
+            for each in held:
+                each.close()
+    assert member.returncode == 0
+
+
+def _open(**settings_: Any) -> Station:
+    settings_ = {"reconnect_interval_ms": 20, **settings_}
+    return Station(
+        ZmqTransport(TransportSettings(keys=[_KEYS], frame_size_bytes_max=_FRAME_SIZE_BYTES_MAX, **settings_))
+    )
+
+
+class Service:
+    """A listening transport with a good peer."""
+
+    def __init__(self, **settings_: Any) -> None:
+        self.server = _open(**settings_)
+        self.good = _open()
+        self.bound = self.server.transport.bind("tcp://127.0.0.1:0")
+        self.port = int(self.bound.rpartition(":")[2])
+        self.connection = self.good.transport.connect(self.bound)
+        pump(self.server, self.good, until=lambda: self.good.saw(ConnectionUp(self.connection)))
+
+    def expect(self, counter: str, count: int = 1) -> None:
+        pump(self.server, until=lambda: self.server.transport.counters()[counter] >= count)
+
+    def expect_failure(self, reason: str) -> None:
+        pump(self.server, until=lambda: reason in {each.reason for each in self.server.failures()})
+
+    def check_the_good_peer(self) -> None:
+        self.server.events.clear()
+        assert self.good.transport.send(self.connection, b"are you there?")
+        pump(self.server, self.good, until=lambda: self.server.frames)
+        assert self.server.frames == [b"are you there?"]
+        assert self.server.transport.reply(self.server.routes[0], b"yes")
+        pump(self.server, self.good, until=lambda: b"yes" in self.good.frames)
+        assert not any(isinstance(event, ConnectionDown) for event in self.good.events)
+
+    def close(self) -> None:
+        self.good.transport.close()
+        self.server.transport.close()
+
+
+@pytest.fixture
+def service(request: pytest.FixtureRequest) -> Iterator[Service]:
+    service = Service(**getattr(request, "param", {}))
+    yield service
+    service.close()
+
+
+@contextlib.contextmanager
+def _raw(service: Service, data: bytes = b"") -> Iterator[socket.socket]:
+    with socket.create_connection(("127.0.0.1", service.port)) as raw:
+        if data:
+            raw.sendall(data)
+        yield raw
+
+
+@contextlib.contextmanager
+def _libzmq(kind: int, keys: TransportKeys = _KEYS) -> Iterator[zmq.Socket[bytes]]:
+    """A plain libzmq socket with these keys. `kind` decides whether it connects or accepts."""
+    context = zmq.Context()
+    raw = context.socket(kind)
+    raw.setsockopt(zmq.LINGER, 0)
+    if kind == zmq.ROUTER:
+        raw.setsockopt(zmq.CURVE_SERVER, 1)
+        raw.setsockopt(zmq.CURVE_SECRETKEY, keys.server_secret)
+    else:
+        raw.setsockopt(zmq.CURVE_SERVERKEY, keys.server_public)
+        raw.setsockopt(zmq.CURVE_PUBLICKEY, keys.client_public)
+        raw.setsockopt(zmq.CURVE_SECRETKEY, keys.client_secret)
+    try:
+        yield raw
+    finally:
+        raw.close(0)
+        context.term()
+
+
+# -- unknown senders -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"GET / HTTP/1.1\r\nHost: node\r\n\r\n" + b"x" * 100,
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x55" * 200,
+        b"\xff" * 300,
+        _greeting(b"NULL"),
+        _greeting(b"PLAIN"),
+        _greeting(b"GSSAPI"),
+        _greeting(b"CURVE") + b"\x04\xc8\x05HELLO" + bytes(194),
+        _greeting(b"CURVE") + b"\x04\x06\x05READY",
+        _greeting(b"CURVE") + b"\x06\xff\xff\xff\xff\xff\xff\xff\xff",
+    ],
+    ids=[
+        "an HTTP request",
+        "a TLS hello",
+        "all ones",
+        "mechanism NULL",
+        "mechanism PLAIN",
+        "mechanism GSSAPI",
+        "CURVE with an empty hello",
+        "CURVE with a command out of turn",
+        "CURVE with an endless command",
+    ],
+)
+def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) -> None:
+    """The connection is closed and the failure reported."""
+    with _raw(service, data) as raw:
+        service.expect("handshake_failed")
+        assert service.server.failures()[0].connection == 0
+        raw.settimeout(10)
+        with contextlib.suppress(ConnectionResetError):
+            while raw.recv(1000):
+                pass
+    service.check_the_good_peer()
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"]
+)
+@pytest.mark.parametrize("service", [{"handshake_timeout_ms": 150}], indirect=True, ids=["impatient"])
+def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Service, data: bytes) -> None:
+    """The report has its address. On a busy machine, first attempts of the good peer may have been too slow, too."""
+    with _raw(service, data) as raw:
+        host, port = raw.getsockname()
+        report = HandshakeFailed(0, f"{host}:{port}", "no-handshake")
+        pump(service.server, until=lambda: service.server.saw(report))
+        reasons = [each.reason for each in service.server.failures()]
+        assert service.server.transport.counters()["no_handshake"] == reasons.count("no-handshake")
+    service.check_the_good_peer()
+
+
+def test_an_unknown_client_key_is_refused(service: Service) -> None:
+    """Even if the client knows the server's public key."""
+    stranger = cluster_keys("another")
+    keys = TransportKeys(_KEYS.server_public, b"", stranger.client_public, stranger.client_secret)
+    with _libzmq(zmq.DEALER, keys) as raw:
+        raw.connect(service.bound)
+        service.expect_failure("refused-key")
+        assert service.server.transport.counters()["refused_key"] == 1
+        assert service.server.failures()[0].address == "127.0.0.1"
+    service.check_the_good_peer()
+
+
+def test_the_client_learns_that_its_own_key_was_refused() -> None:
+    """The reason is not the one for a wrong server key."""
+    stranger = cluster_keys("another")
+    server = _open()
+    bound = server.transport.bind("tcp://127.0.0.1:0")
+    half_right = TransportKeys(_KEYS.server_public, bytes(32), stranger.client_public, stranger.client_secret)
+    client = Station(ZmqTransport(TransportSettings(keys=[half_right], reconnect_interval_ms=20)))
+    client.transport.connect(bound)
+    # It keeps trying. libzmq alone would give up after the first refusal.
+    pump(server, client, until=lambda: len(client.failures()) >= 3)
+    assert {"refused-key"} == {each.reason for each in client.failures()}
+    client.transport.close()
+    server.transport.close()
+
+
+def test_arbitrary_bytes_never_raise(service: Service) -> None:
+    @settings(max_examples=25)
+    @given(data=st.lists(st.binary(min_size=1, max_size=300), max_size=4), greets=st.booleans())
+    def send(data: list[bytes], greets: bool) -> None:
+        with _raw(service) as raw:
+            with contextlib.suppress(OSError):
+                for piece in [_greeting(b"CURVE"), *data] if greets else data:
+                    raw.sendall(piece)
+            service.server.transport.poll(0.002)
+
+    send()
+    service.check_the_good_peer()
+
+
+# -- peers with the right keys ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("message", "counter"),
+    [
+        ([b""], "malformed_empty"),
+        ([b"one", b"two"], "malformed_multipart"),
+        ([b"", b""], "malformed_multipart"),
+        ([b"x"] * 5000, "malformed_multipart"),
+        ([b"x" * (_FRAME_SIZE_BYTES_MAX + 1)], "oversize"),
+    ],
+    ids=[
+        "an empty frame",
+        "two frames",
+        "two empty frames",
+        "thousands of frames",
+        "a frame a byte too long",
+    ],
+)
+def test_a_malformed_message_of_a_peer_is_dropped(
+    service: Service, message: list[bytes], counter: str
+) -> None:
+    """Its next message is delivered."""
+    with _libzmq(zmq.DEALER) as raw:
+        raw.connect(service.bound)
+        raw.send_multipart(message)
+        raw.send(b"proper")
+        pump(service.server, until=lambda: service.server.frames)
+        assert service.server.frames == [b"proper"]
+        assert service.server.transport.counters()[counter] == 1
+    service.check_the_good_peer()
+
+
+def test_a_stream_of_malformed_messages_does_not_block_the_caller(service: Service) -> None:
+    """After a certain number of dropped messages, `poll` returns without events, long before its timeout."""
+    service.server.events += service.server.transport.poll(0)
+    with _libzmq(zmq.DEALER) as raw:
+        raw.setsockopt(zmq.SNDHWM, 10_000)
+        raw.connect(service.bound)
+        raw.send(b"first")
+        pump(service.server, until=lambda: service.server.frames)
+        for _ in range(3000):
+            raw.send(b"")
+        raw.send(b"last")
+        longest = 0.0
+        while service.server.frames[-1] != b"last":
+            started = time.monotonic()
+            service.server.events += service.server.transport.poll(5)
+            longest = max(longest, time.monotonic() - started)
+        assert longest < 4
+        assert service.server.transport.counters()["malformed_empty"] == 3000
+    service.check_the_good_peer()
+
+
+def test_a_frame_far_above_the_limit_ends_the_connection(service: Service) -> None:
+    """libzmq closes it before allocating memory. The sender may connect again."""
+    with _libzmq(zmq.DEALER) as raw:
+        raw.setsockopt(zmq.RECONNECT_IVL, 10)
+        raw.connect(service.bound)
+        raw.send(b"x" * (4 * _FRAME_SIZE_BYTES_MAX))
+        service.expect("disconnected")
+        assert service.server.frames == []
+    service.check_the_good_peer()
+
+
+@pytest.mark.parametrize(
+    ("message", "counter"),
+    [
+        ([b""], "malformed_empty"),
+        ([b"one", b"two", b"three"], "malformed_multipart"),
+        ([b"x" * (_FRAME_SIZE_BYTES_MAX + 1)], "oversize"),
+    ],
+    ids=["an empty frame", "three frames", "a frame a byte too long"],
+)
+def test_a_malformed_reply_is_dropped(message: list[bytes], counter: str) -> None:
+    """The same on connections that we have opened."""
+    with _libzmq(zmq.ROUTER) as raw:
+        client = _open()
+        raw.bind("tcp://127.0.0.1:0")
+        connection = client.transport.connect(str(raw.getsockopt_string(zmq.LAST_ENDPOINT)))
+        pump(client, until=lambda: client.saw(ConnectionUp(connection)))
+        assert client.transport.send(connection, b"hello")
+        route, _ = raw.recv_multipart()
+        raw.send_multipart([route, *message])
+        raw.send_multipart([route, b"proper"])
+        pump(client, until=lambda: client.frames)
+        assert client.frames == [b"proper"]
+        assert client.transport.counters()[counter] == 1
+        client.transport.close()
+
+
+def _forward(source: socket.socket, sink: socket.socket) -> None:
+    left = 3_000_000
+    with contextlib.suppress(OSError):
+        while left > 0 and (data := source.recv(min(left, 65536))):
+            sink.sendall(data)
+            left -= len(data)
+
+
+@contextlib.contextmanager
+def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator[None]:
+    """Let `connect` reach an endpoint through a relay. That stops forwarding after 3 MB, and keeps both ends open."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
+        near, _ = listener.accept()
+    far = socket.create_connection(("127.0.0.1", int(endpoint.rpartition(":")[2])))
+    with near, far, ThreadPoolExecutor(2) as pool:
+        pool.map(_forward, (near, far), (far, near))
+        try:
+            yield
+        finally:
+            for end in (near, far):
+                with contextlib.suppress(OSError):
+                    end.shutdown(socket.SHUT_RDWR)
+
+
+def test_an_endless_message_ends_the_connection(service: Service) -> None:
+    """libzmq has no limit for messages of many frames, so the transport closes the sender's connection."""
+    with _libzmq(zmq.DEALER) as raw, _stalling_relay(service.bound, raw.connect):
+        raw.send_multipart([b"x" * 60_000] * 100)
+        service.expect_failure("flood")
+        assert service.server.transport.counters()["flood_cut"] == 1
+        service.expect("disconnected")
+        assert service.server.frames == []
+        service.check_the_good_peer()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection")
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(
+    service: Service, has_waited: bool
+) -> None:
+    """libzmq would keep the unfinished command, which is smaller than a frame, until the handshake times out."""
+    with socket.create_connection(("127.0.0.1", int(service.bound.rpartition(":")[2]))) as stranger:
+        stranger.sendall(_greeting(b"CURVE") + b"\x06" + (60_000).to_bytes(8))
+        if has_waited:
+            _pump_past_two_checks(service.server, lambda: True)
+        stranger.sendall(bytes(5000))
+        service.expect_failure("flood")
+        service.check_the_good_peer()
+
+
+def test_an_endless_reply_ends_the_connection() -> None:
+    """The same on connections that we have opened."""
+    client = _open()
+    with _libzmq(zmq.ROUTER) as raw, contextlib.closing(client.transport):
+        raw.bind("tcp://127.0.0.1:0")
+        with _stalling_relay(str(raw.getsockopt_string(zmq.LAST_ENDPOINT)), client.transport.connect):
+            pump(client, until=lambda: client.events)
+            connection = client.events[0].connection
+            assert client.transport.send(connection, b"hello")
+            route, _ = raw.recv_multipart()
+            raw.send_multipart([route, *[b"x" * 60_000] * 100])
+            pump(client, until=lambda: client.saw(ConnectionDown(connection)))
+            assert [(each.connection, each.reason) for each in client.failures()] == [(connection, "flood")]
+
+
+def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:
+    """All frames that wait while the loop is busy are delivered, and no connection is closed."""
+    frame = b"x" * 60_000
+    taken = 0
+    while service.good.transport.send(service.connection, frame):
+        taken += 1
+    assert taken * len(frame) > 8 * 1024 * 1024
+    _pump_past_two_checks(service.server, lambda: len(service.server.frames) == taken)
+    assert service.server.transport.counters()["flood_cut"] == 0
+    service.check_the_good_peer()
+
+
+def _pump_past_two_checks(endpoint: Station, until: Callable[[], bool]) -> None:
+    pump(endpoint, until=until)
+    # The flood check uses the bytes that had arrived at the check before. Wait for two more checks.
+    for _ in range(2):
+        endpoint.events += endpoint.transport.poll(0.3)

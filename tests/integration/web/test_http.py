@@ -1,0 +1,672 @@
+"""Transactions over HTTP, with real PostgreSQL: clients, middleware, and what a network does to requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from socketserver import ThreadingMixIn
+from typing import Any
+from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
+
+import flask
+import httpx
+import psycopg
+import pytest
+import requests
+from fastapi import BackgroundTasks, FastAPI, HTTPException
+from fastapi.responses import Response, StreamingResponse
+from starlette.applications import Starlette
+from starlette.middleware.base import BaseHTTPMiddleware
+from starlette.routing import Mount, Route
+
+import coordlib
+from coordlib.contrib.httpx import AsyncTransport, Transport
+from coordlib.contrib.requests import Adapter
+from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, independent_calls
+from coordlib.databases.sqlite import SQLite
+from tests.support.databases import INSERT, Postgres
+from tests.support.programs import until
+
+pytestmark = pytest.mark.usefixtures("patient")
+
+ORIGIN = "http://inventory"
+LONG = 60.0
+
+
+class Undo(Exception):
+    """Rolls a transaction back."""
+
+
+class Shop:
+    """A database, and a WSGI application. `/NAME/STATUS` inserts a row, unless the name is "nothing"."""
+
+    def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
+        self.cluster, self.postgres, self.names = cluster, postgres, postgres.rows
+        self.database = postgres.register(cluster, postgres.make("shop"))
+        self.requests: list[dict[str, Any]] = []
+        self.also: Callable[[Any], object] = lambda tx: None
+        self.app = WSGIMiddleware(self.plain_app, cluster)
+
+    def plain_app(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        self.requests.append(environ)
+        _, name, status = environ["PATH_INFO"].encode("latin-1").decode().split("/")
+        with self.cluster.transaction(timeout=LONG) as tx:
+            connection = tx.enlist(self.database)
+            connection.execute(*(("SELECT 1",) if name == "nothing" else (INSERT, [name])))
+            self.also(tx)
+        start_response(f"{status} Whatever", [("Location", environ["QUERY_STRING"])])
+        return [b"done"]
+
+    def client(self, transport: httpx.BaseTransport | None = None) -> httpx.Client:
+        transport = Transport([ORIGIN], transport=transport or httpx.WSGITransport(self.app))
+        return httpx.Client(base_url=ORIGIN, transport=transport, follow_redirects=True)
+
+    def transaction(self) -> coordlib.Transaction:
+        return self.cluster.transaction(timeout=LONG)
+
+    def lose_memory(self) -> None:
+        """Forget the prepared branches, as a callee does that is killed."""
+        branches = self.cluster._coordinator.agent.service_branches
+        assert branches is not None
+        for key in list(branches.live):
+            for participant in branches.live.pop(key).participants:
+                participant.branch.connection.close()  # type: ignore[attr-defined]
+                participant.branch._unwatch()  # type: ignore[attr-defined]
+
+    def inquire(self) -> None:
+        """Let the prepared branches ask for their outcomes now."""
+        branches = self.cluster._coordinator.agent.service_branches
+        assert branches is not None
+        while branches.live:
+            for branch in list(branches.live.values()):
+                branch.next_question_ms = 0
+            for branch in branches.due():
+                self.cluster._node.run(branches.inquire_gen(branch))
+
+    def recover(self) -> None:
+        while self.postgres.prepared():
+            self.cluster._coordinator.agent.recover()
+
+
+@pytest.fixture
+def shop(cluster: coordlib.Cluster, postgres: Postgres) -> Shop:
+    return Shop(cluster, postgres)
+
+
+class Network(httpx.BaseTransport):
+    """Delivers each request once for each of `paths`, and returns the last response."""
+
+    def __init__(self, shop: Shop, *paths: str) -> None:
+        self.names, self.shop, self.is_losing = paths, shop, False
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        self.header = request.headers[HEADER]
+        for name in self.names:
+            self.shop.also = lambda tx, name=name: tx.enlist(self.shop.database).execute(INSERT, [name])  # type: ignore[misc]
+            response = httpx.WSGITransport(self.shop.app).handle_request(request)
+        if self.is_losing:
+            raise httpx.ReadError("lost")
+        return response
+
+
+# --- votes ------------------------------------------------------------------------------------------------
+
+
+def test_the_rows_of_caller_and_callee_commit_together_or_not_at_all(shop: Shop) -> None:
+    with shop.transaction() as tx:
+        tx.enlist(shop.database).execute(INSERT, ["order"])
+        assert shop.client().post("/stock/200").text == "done"
+        assert (shop.names(), len(shop.postgres.prepared())) == ([], 1)
+    with pytest.raises(Undo), shop.transaction():
+        shop.client().post("/undone/200")
+        raise Undo
+    assert shop.names() == ["order", "stock"]
+
+
+def test_a_request_outside_of_a_transaction_runs_as_ever(shop: Shop) -> None:
+    assert VOTE_HEADER not in shop.client().post("/alone/200").headers
+    assert shop.names() == ["alone"]
+
+
+def test_an_error_status_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
+    with shop.transaction() as tx:
+        tx.enlist(shop.database).execute(INSERT, ["order"])
+        assert shop.client().get("/nothing/404").status_code == 404
+    assert "one_phase" not in shop.cluster.stats()["transactions_here"]["counters"]
+    with pytest.raises(coordlib.TransactionAborted, match="status 409"), shop.transaction() as tx:
+        tx.enlist(shop.database).execute(INSERT, ["undone"])
+        assert shop.client().post("/stock/409").status_code == 409
+    assert shop.names() == ["order"]
+
+
+def test_an_exception_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
+    shop.also = lambda tx: 1 / 0
+    with shop.transaction():
+        assert shop.client().get("/nothing/200").status_code == 500
+    with pytest.raises(coordlib.TransactionAborted, match="ZeroDivisionError"), shop.transaction():
+        shop.client().post("/stock/200")
+    assert shop.names() == []
+
+
+def test_a_conflict_in_the_callee_runs_the_transaction_again(shop: Shop) -> None:
+    def conflict_once(tx: Any) -> None:
+        shop.also = lambda tx: None
+        raise psycopg.errors.SerializationFailure
+
+    shop.also = conflict_once
+    shop.cluster.transactional(timeout=LONG)(lambda: shop.client().post("/stock/200").raise_for_status())()
+    assert (shop.names(), len(shop.requests)) == (["stock"], 2)
+
+
+def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: Shop) -> None:
+    client = shop.client(httpx.MockTransport(lambda request: httpx.Response(200)))
+    runs = []
+
+    @shop.cluster.transactional(timeout=LONG)
+    def order(error: Exception | None) -> None:
+        runs.append(error)
+        with pytest.raises(coordlib.errors.VoteMissing, match="committed its work independently"):
+            client.post("/stock/200")
+        if error is not None:
+            raise error
+
+    for error in (None, coordlib.TransactionConflict("of a parallel call")):
+        with pytest.raises(coordlib.errors.VoteMissing) as caught:
+            order(error)
+        assert not isinstance(caught.value, coordlib.DefiniteError)
+    assert len(runs) == 2
+
+
+def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -> None:
+    with (
+        pytest.raises(coordlib.TransactionAborted, match="Write each row in only one call"),
+        shop.transaction() as tx,
+    ):
+        shop.client().post("/stock/200")
+        tx._scope.work.expires_ms = shop.cluster._node.clock() + 200
+        call = shop.cluster.export_transaction("POST")
+        response = httpx.Client(transport=httpx.WSGITransport(shop.app)).post(
+            f"{ORIGIN}/stock/200", headers={HEADER: call.header}
+        )
+        call.receive(response.headers[VOTE_HEADER])
+    assert shop.names() == []
+
+
+def test_sqlite_is_refused_before_and_after_an_export(shop: Shop, tmp_path: Any) -> None:
+    with contextlib.closing(shop.cluster.resource(SQLite("local", tmp_path / "local.db"))) as local:
+        with shop.transaction() as tx:
+            tx.enlist(local)
+            with pytest.raises(coordlib.errors.ResourceNotTwoPhase):
+                shop.client().post("/stock/200")
+        assert shop.names() == []
+        with shop.transaction() as tx:
+            shop.client().post("/stock/200")
+            with pytest.raises(coordlib.errors.ResourceNotTwoPhase):
+                tx.enlist(local)
+
+
+# --- lost and doubled requests ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_an_execution_that_the_decision_does_not_list_is_rolled_back_also_after_forget(
+    shop: Shop, is_killed: bool
+) -> None:
+    with shop.transaction() as tx:
+        shop.client(Network(shop, "unheard", "heard")).post("/nothing/200")
+    agent = shop.cluster._coordinator.agent
+    shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
+    if is_killed:
+        shop.lose_memory()
+        shop.recover()
+    shop.inquire()
+    assert (shop.names(), shop.cluster.outcome(tx.gtid)) == (["heard"], "committed")
+
+
+def test_a_lost_response_aborts_even_if_the_error_is_ignored(shop: Shop) -> None:
+    network = Network(shop, "unheard")
+    network.is_losing = True
+    with pytest.raises(coordlib.TransactionAborted, match="has not answered"), shop.transaction() as tx:
+        with pytest.raises(httpx.ReadError):
+            shop.client(network).post("/nothing/200")
+        tx.enlist(shop.database).execute(INSERT, ["order"])
+    assert shop.cluster.outcome(tx.gtid) == "aborted"
+    shop.inquire()
+    assert shop.names() == []
+
+
+def test_the_timeout_of_the_transaction_limits_a_request_and_aborts(shop: Shop) -> None:
+    def time_out(request: httpx.Request) -> httpx.Response:
+        assert 0 < request.extensions["timeout"]["read"] < 2 * LONG
+        tx._scope.work.expires_ms = 0
+        raise httpx.ReadTimeout("late")
+
+    with pytest.raises(coordlib.TransactionAborted, match="deadline"), shop.transaction() as tx:
+        shop.client(httpx.MockTransport(time_out)).post("/stock/200", timeout=None)
+
+
+def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> None:
+    network = Network(shop, "heard")
+    with shop.transaction():
+        shop.client(network).post("/nothing/200")
+    late = httpx.Request("POST", f"{ORIGIN}/nothing/200", headers={HEADER: network.header})
+    assert Network(shop, "late").handle_request(late).status_code == 200
+    shop.inquire()
+    assert shop.names() == ["heard"]
+
+
+def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The caller can see that the callee has not finished."""
+    monkeypatch.setattr("coordlib.txn.commit.RETRY_SECONDS", LONG)  # the caller does not wait for it
+    with shop.transaction() as tx:
+        shop.client().post("/stock/200")
+        shop.lose_memory()
+    assert tx.unfinished == ("the callee of POST /stock/200",)
+    assert "has committed, but the callee of POST /stock/200 did not confirm" in caplog.text
+    shop.recover()
+    assert shop.names() == ["stock"]
+
+
+def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_its_branch(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    heard: list[str] = []
+    shop.also = lambda tx: (
+        tx.on_commit(lambda: heard.append("commit")),
+        tx.on_abort(lambda: heard.append("abort")),
+    )
+    with shop.transaction() as tx:
+        shop.client().post("/stock/200")
+        (callee,) = tx._scope.work.participants
+        monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
+    for branch in shop.database.prepared():
+        shop.database.finish(branch, True)
+    agent = shop.cluster._coordinator.agent
+    agent._finished.pending += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
+    shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
+    shop.inquire()
+    shop.cluster.close()  # waits for the hooks
+    assert (shop.names(), heard) == (["stock"], ["commit"])
+
+
+# --- headers ----------------------------------------------------------------------------------------------
+
+
+def test_a_header_is_refused_for_another_method_before_the_handler_runs(shop: Shop) -> None:
+    network = Network(shop, "heard")
+    with shop.transaction():
+        shop.client(network).post("/nothing/200")
+    stranger = httpx.Client(base_url=ORIGIN, transport=httpx.WSGITransport(shop.app))
+    for method, text in [("PUT", network.header), ("POST", "")]:
+        assert stranger.request(method, "/nothing/200", headers={HEADER: text}).status_code == 403
+    assert len(shop.requests) == 1
+
+
+@pytest.mark.parametrize(
+    "origins",
+    [
+        [],
+        ["inventory:8000"],
+        ["http://a/b?c"],
+        ["http://a/b/*"],
+        ["http://*.a"],
+        ["http://a:b"],
+        ["http://a "],
+        ["http://ü"],
+        [None],
+    ],
+)
+def test_a_wrong_list_of_origins_is_refused(origins: Any) -> None:
+    with pytest.raises(coordlib.ConfigError):
+        Transport(origins)
+
+
+class _Server(ThreadingMixIn, WSGIServer):
+    pass
+
+
+class _Quiet(WSGIRequestHandler):
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def serving(app: Any) -> Iterator[str]:
+    with make_server("127.0.0.1", 0, app, _Server, _Quiet) as server:
+        thread = threading.Thread(target=server.serve_forever, args=[0.01])
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+@pytest.mark.parametrize("library", ["httpx", "requests"])
+def test_only_listed_origins_take_part_also_after_a_redirect(shop: Shop, library: str) -> None:
+    with serving(shop.app) as listed, serving(shop.app) as other:
+        client: Any = requests.Session()
+        client.trust_env = False
+        client.mount("http://", Adapter([listed]))
+        if library == "httpx":
+            client = httpx.Client(
+                transport=Transport([listed], transport=httpx.HTTPTransport(verify=False)),
+                follow_redirects=True,
+            )
+        with client:
+            with pytest.raises(Undo), shop.transaction():
+                client.post(f"{listed}/undone/307?{other}/payment/200")
+                raise Undo
+            with shop.transaction(), independent_calls():
+                client.post(f"{listed}/nothing/307?{listed}/a%20b/200")
+                client.post(f"{listed}/nothing/200?é")
+                client.post(f"{listed}/café/200")
+    assert ["HTTP_COORDLIB_TRANSACTION" in environ for environ in shop.requests] == [True, False, *[True] * 4]
+    assert shop.names() == ["a b", "café", "payment"]
+
+
+def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
+    """A second middleware makes it, or a service behind a gateway."""
+    client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
+    with shop.transaction():
+        client.post("/nothing/404")
+        client.post("/stock/200")
+    with pytest.raises(coordlib.TransactionAborted, match="status 409"), shop.transaction():
+        client.post("/undone/409")
+    assert shop.names() == ["stock"]
+
+
+def test_a_handler_cannot_leave_the_transaction_by_mistake_with_another_handle(shop: Shop) -> None:
+    def use_other(tx: Any) -> None:
+        with (
+            pytest.raises(coordlib.UsageError, match="cluster object of the middleware"),
+            other.transaction(),
+        ):
+            pass
+        with other.transaction(propagation="requires_new"):
+            other.map("audit")["seen"] = True
+
+    shop.also = use_other
+    with coordlib.local() as other, shop.transaction():
+        shop.client().post("/stock/200").raise_for_status()
+        assert other.map("audit")["seen"]
+
+
+def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
+    def app(environ: Any, start_response: Any) -> Iterator[bytes]:
+        for name in ("first", "second"):
+            with shop.transaction() as tx:
+                tx.enlist(shop.database).execute(INSERT, [name])
+            if name == "first":
+                start_response("200 OK", [])
+            yield name.encode()
+
+    with serving(WSGIMiddleware(app, shop.cluster)) as url, requests.Session() as session:
+        session.trust_env = False
+        session.mount(url, Adapter(url))
+        with pytest.raises(Undo), shop.transaction():
+            assert session.post(url).text == "firstsecond"
+            raise Undo
+    assert shop.names() == ["second"]
+
+
+# --- ASGI -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("layers", [1, 2])
+def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
+    shop: Shop, layers: int
+) -> None:
+    cluster, app = coordlib.AsyncCluster.local(), FastAPI()
+    database = shop.postgres.make("shop")
+    for _ in range(layers):  # two, if it is mounted in another application
+        app.add_middleware(ASGIMiddleware, cluster=cluster)
+
+    async def server(*arguments: Any) -> None:
+        await asyncio.create_task(app(*arguments), context=Context())
+
+    inner = httpx.ASGITransport(server, raise_app_exceptions=False)
+    client = httpx.AsyncClient(base_url=ORIGIN, transport=AsyncTransport(ORIGIN, transport=inner))
+    heard: list[list[str]] = []
+
+    async def hook() -> None:
+        heard.append(shop.names())
+
+    @cluster.transactional(timeout=LONG)
+    async def insert(name: str) -> None:
+        async with cluster.transaction() as tx:
+            await (await tx.enlist(database)).execute(INSERT, [name])
+            if name == "hooked":
+                tx.on_commit(hook)
+
+    @app.post("/rows/{names:path}")
+    async def chain(names: str) -> None:
+        name, _, rest = names.partition("/")
+        await insert(name)
+        if rest:
+            with independent_calls():
+                await client.post(f"/rows/{rest}")
+        assert name != "raises"
+
+    @app.get("/missing")
+    @cluster.transactional
+    async def missing() -> None:
+        raise HTTPException(404)
+
+    @app.post("/later")
+    async def later(tasks: BackgroundTasks) -> StreamingResponse:
+        async def body() -> AsyncIterator[bytes]:
+            yield b"streamed"
+
+        await insert("undone")
+        tasks.add_task(insert, "background")
+        return StreamingResponse(body())
+
+    async def main() -> None:
+        async with cluster:
+            cluster.resource(database)
+            async with cluster.transaction(timeout=LONG):
+                assert (await client.get("/missing")).status_code == 404
+                with independent_calls():
+                    await asyncio.gather(client.post("/rows/a/b/c"), client.post("/rows/hooked"))
+            with pytest.raises(coordlib.TransactionAborted, match="AssertionError"):
+                async with cluster.transaction(timeout=LONG):
+                    assert (await client.post("/rows/d/raises")).status_code == 200
+            with pytest.raises(Undo):
+                async with cluster.transaction(timeout=LONG):
+                    assert (await client.post("/later")).text == "streamed"
+                    raise Undo
+            assert (
+                await httpx.AsyncClient(transport=inner).post(f"{ORIGIN}/rows/e", headers={HEADER: "x"})
+            ).status_code == 403
+        database.close()
+
+    asyncio.run(main())
+    assert shop.names() == ["a", "b", "background", "c", "hooked"]
+    assert ["hooked" in names for names in heard] == [True]
+
+
+# --- error handlers ---------------------------------------------------------------------------------------
+
+
+def test_the_hooks_of_a_flask_callee_have_an_application_context(shop: Shop) -> None:
+    app, seen = flask.Flask("shop"), []
+
+    @app.post("/")
+    def view() -> str:
+        shop.cluster.current_transaction().on_commit(lambda: seen.append(flask.current_app.name))
+        return "done"
+
+    with shop.transaction():
+        shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster))).post("/")
+    until(lambda: seen == ["shop"])
+
+
+@pytest.mark.parametrize("owner", ["app", "blueprint"])
+@pytest.mark.parametrize("key", [Undo, Exception, 500])
+def test_an_exception_that_flask_answers_with_200_is_a_no(shop: Shop, owner: str, key: Any) -> None:
+    app, blueprint = flask.Flask("shop"), flask.Blueprint("rows", "shop")
+
+    @blueprint.post("/<name>")
+    def insert(name: str) -> str:
+        if name != "nothing":
+            shop.cluster.current_transaction().enlist(shop.database).execute(INSERT, [name])
+        raise Undo
+
+    (app if owner == "app" else blueprint).register_error_handler(key, lambda error: "sorry")
+    app.register_blueprint(blueprint)
+    client = shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster)))
+    with shop.transaction():
+        assert client.post("/nothing").status_code == 200
+    with pytest.raises(coordlib.TransactionAborted, match="Undo"), shop.transaction():
+        assert client.post("/half").status_code == 200
+    assert shop.names() == []
+
+
+@pytest.mark.parametrize("layout", ["added", "wrapped", "mounted"])
+@pytest.mark.parametrize("key", [Undo, Exception, 409, "redirect"])
+@pytest.mark.parametrize("kind", [FastAPI, Starlette])
+def test_an_exception_that_starlette_answers_without_an_error_status_is_a_no(
+    shop: Shop, kind: type[Starlette], key: Any, layout: str
+) -> None:
+    def insert(request: object) -> None:
+        shop.cluster.current_transaction().enlist(shop.database).execute(INSERT, ["half"])
+        raise {409: HTTPException(409), "redirect": HTTPException(303)}.get(key, Undo())
+
+    async def answer(request: object, error: Exception) -> Response:
+        return Response("sorry")
+
+    async def pass_on(request: object, call_next: Any) -> Any:
+        return await call_next(request)
+
+    inner = kind(routes=[Route("/", insert)])
+    inner.add_middleware(BaseHTTPMiddleware, dispatch=pass_on)  # it sends the response from another task
+    if key != "redirect":
+        inner.add_exception_handler(key, answer if kind is FastAPI else lambda *_: Response("sorry"))
+    app: Any = kind(routes=[Mount("", inner)]) if layout == "mounted" else inner
+    if layout == "wrapped":
+        app = ASGIMiddleware(app, shop.cluster)
+    else:
+        app.add_middleware(ASGIMiddleware, cluster=shop.cluster)
+
+    async def server(*arguments: Any) -> None:
+        await asyncio.create_task(app(*arguments), context=Context())
+
+    async def main() -> None:
+        transport = AsyncTransport(ORIGIN, transport=httpx.ASGITransport(server, raise_app_exceptions=False))
+        async with shop.transaction():
+            await httpx.AsyncClient(transport=transport).get(ORIGIN)
+
+    with pytest.raises(coordlib.TransactionAborted, match=r"Undo|HTTPException"):
+        asyncio.run(main())
+    assert shop.names() == []
+
+
+def test_fail_aborts_only_if_the_callee_has_written_and_dooms_any_other_transaction(shop: Shop) -> None:
+    shop.also = lambda tx: tx.fail("out of stock")
+    with shop.transaction():
+        shop.client().post("/nothing/200")
+    with pytest.raises(coordlib.TransactionAborted, match="out of stock"), shop.transaction():
+        shop.client().post("/stock/200")
+    with pytest.raises(coordlib.TransactionAborted, match="out of stock"):
+        shop.client().post("/alone/200")
+    assert shop.names() == []
+
+
+def test_a_commit_does_not_wait_for_a_thread_of_the_event_loop(shop: Shop) -> None:
+    """They may all be waiting for the rows or the connection of this transaction."""
+
+    async def main() -> None:
+        loop, is_done = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        async with shop.transaction() as tx:
+            tx.enlist(shop.database).execute(INSERT, ["a"])
+            waiter = loop.run_in_executor(None, is_done.wait, LONG)
+        is_done.set()
+        assert await waiter
+
+    asyncio.run(main())
+
+
+# --- Django -----------------------------------------------------------------------------------------------
+
+DJANGO = """
+import asyncio, contextlib, sys
+import httpx, psycopg
+from django.conf import settings
+from django.core.asgi import get_asgi_application
+from django.core.wsgi import get_wsgi_application
+from django.http import Http404, HttpResponse
+from django.urls import path
+
+import coordlib
+from coordlib.contrib.httpx import AsyncTransport, Transport
+from coordlib.databases.postgresql.resource import PostgreSQL
+
+cluster = coordlib.local()
+database = cluster.resource(PostgreSQL("shop", sys.argv[1], is_durable=False))
+conflicts = [psycopg.errors.SerializationFailure()]
+
+def view(request, name):
+    if name == "missing":
+        raise Http404
+    with cluster.transaction() as tx:
+        tx.enlist(database).execute("INSERT INTO item VALUES (%s)", [name])
+    if conflicts:
+        raise conflicts.pop()
+    return HttpResponse()
+
+def failing(get_response):
+    def middleware(request):
+        response = get_response(request)
+        assert request.path != "/half"
+        return response
+    return middleware
+
+def handler500(request):
+    return HttpResponse("sorry")
+
+urlpatterns = [path("<name>", view)]
+settings.configure(
+    COORDLIB_HANDLE=cluster, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["a"], SECRET_KEY="x",
+    # The outer one keeps the inner one's vote.
+    MIDDLEWARE=[*["coordlib.contrib.django.TransactionMiddleware"] * 2, "__main__.failing"],
+)
+client = httpx.Client(transport=Transport("http://a", transport=httpx.WSGITransport(get_wsgi_application())))
+tasks = httpx.AsyncClient(transport=AsyncTransport("http://a", transport=httpx.ASGITransport(get_asgi_application())))
+
+def post_wsgi(url, **options):
+    return client.post(url, **options).status_code
+
+def post_asgi(url, **options):
+    return asyncio.run(tasks.post(url, **options)).status_code
+
+for post in (post_wsgi, post_asgi):
+    @cluster.transactional(timeout=60)
+    def order():
+        assert (post("http://a/missing"), post(f"http://a/{post.__name__}%20a?a=b%20c")) == (404, 200)
+
+    order()
+    tx = cluster.transaction(timeout=60).begin()
+    assert post("http://a/undone") == 200
+    tx.rollback()
+    with contextlib.suppress(coordlib.TransactionAborted), cluster.transaction(timeout=60):
+        assert post("http://a/half") == 200
+    assert post(f"http://a/alone_{post.__name__}") == 200
+bare = httpx.Client(transport=httpx.WSGITransport(get_wsgi_application()))
+assert bare.post("http://a/stranger", headers={"Coordlib-Transaction": "x"}).status_code == 403
+"""
+
+
+def test_django_takes_part_under_wsgi_and_asgi(shop: Shop) -> None:
+    """In a process of its own, because Django's settings are global."""
+    subprocess.run([sys.executable, "-c", DJANGO, shop.postgres.conninfo], check=True)
+    assert shop.names() == ["alone_post_asgi", "alone_post_wsgi", "post_asgi a", "post_wsgi a"]

@@ -1,0 +1,300 @@
+"""Several HTTP calls in one transaction, and calls through gateways."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from contextvars import Context
+from pathlib import Path
+from typing import Any
+
+import httpx
+import httpx2
+import pytest
+import requests
+
+import coordlib
+from coordlib.api.transactions.exports import _Keys
+from coordlib.contrib.httpx import AsyncTransport, Transport
+from coordlib.contrib.requests import Adapter
+from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independent_calls, outside_transaction
+from coordlib.errors import TransactionAborted, UsageError, VoteMissing
+from coordlib.testing.ports import free_port
+from coordlib.txn.exports import CalleeVote, Header, seal, unseal
+from tests.contract.transactions.test_exports import call
+from tests.contract.transactions.test_transactions import Store
+from tests.integration.web.test_http import LONG, ORIGIN, Network, Shop, Undo, serving
+from tests.support.clusters import Trio
+from tests.support.databases import Postgres
+from tests.support.programs import until
+
+pytestmark = pytest.mark.usefixtures("patient")
+
+
+@pytest.fixture
+def shop(cluster: coordlib.Cluster, postgres: Postgres) -> Shop:
+    return Shop(cluster, postgres)
+
+
+# --- several calls ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2, requests], ids=lambda module: module.__name__)
+def test_a_call_after_a_yes_vote_is_not_sent_and_aborts_even_if_its_error_is_caught(
+    shop: Shop, library: Any
+) -> None:
+    with serving(shop.app) as url:
+        if library is requests:
+            client = library.Session()
+            client.trust_env = False
+            client.mount(url, Adapter(url))
+        else:
+            client = library.Client(transport=Transport(url))
+        with client, pytest.raises(TransactionAborted, match="cannot see"), shop.transaction():
+            client.get(f"{url}/nothing/200")
+            client.post(f"{url}/stock/200")
+            with pytest.raises(
+                UsageError, match=r"one endpoint.*cluster\.service.*outside_trans.*independent_calls"
+            ):
+                client.get(f"{url}/nothing/200")
+    assert (len(shop.requests), shop.names()) == (2, [])
+
+
+def test_independent_calls_commit_and_abort_together(shop: Shop) -> None:
+    async def post(url: str, *names: str) -> None:
+        async with httpx2.AsyncClient(base_url=url, transport=AsyncTransport(url), timeout=LONG) as client:
+            with independent_calls():
+                await asyncio.gather(*(client.post(f"/{name}/200") for name in names))
+
+    with serving(shop.app) as url:
+        with shop.transaction():
+            asyncio.run(post(url, "a", "b"))
+        with pytest.raises(Undo), shop.transaction():
+            asyncio.run(post(url, "c", "d"))
+            raise Undo
+    assert shop.names() == ["a", "b"]
+
+
+def test_a_declaration_covers_only_the_calls_in_its_own_block(shop: Shop) -> None:
+    with pytest.raises(UsageError, match="was not sent"), shop.transaction():
+        for name in "ab":
+            with independent_calls():
+                shop.client().post(f"/{name}/200")
+    assert shop.names() == []
+
+
+def test_a_request_outside_the_transaction_commits_at_once_and_allows_a_later_call(shop: Shop) -> None:
+    with (
+        serving(shop.app) as url,
+        httpx.Client(base_url=url, transport=Transport(url), timeout=LONG) as client,
+        pytest.raises(Undo),
+        shop.transaction(),
+    ):
+        with outside_transaction():
+            client.get("/last-used/200")
+            with pytest.raises(Undo), shop.cluster.transaction(timeout=LONG, propagation="requires_new"):
+                client.post("/inner/200")
+                raise Undo
+        client.post("/stock/200").raise_for_status()
+        raise Undo
+    assert shop.names() == ["last-used"]
+
+
+def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib.Cluster) -> None:
+    def app(environ: Any, start_response: Any) -> list[bytes]:
+        cluster.current_transaction().on_commit(tuple)  # a hook is enough to vote yes
+        start_response("200 OK", [])
+        return []
+
+    services = [f"{ORIGIN}/stock", f"{ORIGIN}:80/stock/returns/", f"{ORIGIN}/billing"]
+    client = httpx.Client(
+        transport=Transport(services, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster)))
+    )
+    paths = ["/stock/a", "/stock/returns/a", "/billing?a", "/stockholm"]
+    with cluster.transaction(timeout=LONG):
+        assert [VOTE_HEADER in client.get(ORIGIN + path).headers for path in paths] == [
+            True,
+            True,
+            True,
+            False,
+        ]
+    with pytest.raises(UsageError, match="/stock/,"), cluster.transaction(timeout=LONG):
+        client.get(f"{ORIGIN}/stock/a")
+        client.get(f"{ORIGIN}//st%6Fck")
+
+
+def test_a_transaction_with_more_than_64_branches_in_all_is_rolled_back(cluster: coordlib.Cluster) -> None:
+    store = cluster.resource(Store("stock"))
+
+    def handler(tx: object) -> None:
+        for _ in range(13):
+            call(cluster, lambda tx: tx.enlist(store).append("row"))
+
+    with pytest.raises(UsageError, match="64"), cluster.transaction(timeout=LONG), independent_calls():
+        for _ in range(5):
+            call(cluster, handler)
+    assert (store.rows, store.held) == ([], {})
+
+
+# --- headers and votes ------------------------------------------------------------------------------------
+
+
+def test_a_header_that_is_replayed_to_another_path_never_commits(shop: Shop) -> None:
+    network, stranger = Network(shop, "heard"), httpx.Client(transport=httpx.WSGITransport(shop.app))
+    with shop.transaction():
+        shop.client(network).post("/nothing/200")
+        shop.also = lambda tx: None
+        stranger.post(f"{ORIGIN}/during/200", headers={HEADER: network.header}).raise_for_status()
+    stranger.post(f"{ORIGIN}/after/200", headers={HEADER: network.header}).raise_for_status()
+    shop.inquire()
+    assert shop.names() == ["heard"]
+
+
+def test_the_vote_of_an_identical_request_is_not_accepted(shop: Shop) -> None:
+    with pytest.raises(VoteMissing, match="not valid for this request"), shop.transaction():
+        cached = shop.client().get("/nothing/200")
+        shop.client(httpx.MockTransport(lambda request: cached)).get("/nothing/200")
+
+
+def test_a_header_that_a_handler_copies_to_another_service_is_refused(shop: Shop) -> None:
+    """The second service's vote would be lost, so it would report success for work that never commits."""
+
+    def forward(environ: Any, start_response: Any) -> list[bytes]:
+        headers = {HEADER: environ["HTTP_COORDLIB_TRANSACTION"]}
+        plain = httpx.Client(transport=httpx.WSGITransport(shop.app), headers=headers)
+        response = Context().run(plain.post, f"{ORIGIN}/stock/200")
+        start_response(f"{response.status_code} Forwarded", [])
+        return [response.content]
+
+    with shop.transaction():
+        response = shop.client(httpx.WSGITransport(WSGIMiddleware(forward, shop.cluster))).post("/")
+    assert (response.status_code, shop.requests) == (403, [])
+    assert "was copied" in response.text
+
+
+def test_a_callee_with_another_secret_is_named_as_the_reason_for_a_missing_vote(shop: Shop) -> None:
+    with (
+        coordlib.local() as other,
+        pytest.raises(VoteMissing, match="status 403 and rejected"),
+        other.transaction(timeout=LONG),
+    ):
+        shop.client().post("/stock/200")
+
+
+def test_headers_and_votes_are_compatible_with_version_0_1(shop: Shop) -> None:
+    keys = shop.cluster._node.component(_Keys).all
+
+    def as_old_version(request: httpx.Request) -> httpx.Response:
+        name = "GET /nothing/200?a"
+        header = seal(keys, Header(*unseal(keys, Header, request.headers[HEADER], name)), name)
+        client = httpx.Client(transport=httpx.WSGITransport(shop.app), headers={HEADER: header})
+        fields = unseal(keys, CalleeVote, client.get(request.url).headers[VOTE_HEADER], header)
+        assert len(fields) == 4
+        return httpx.Response(
+            200, headers={VOTE_HEADER: seal(keys, CalleeVote(*fields), request.headers[HEADER])}
+        )
+
+    with shop.transaction():
+        shop.client(httpx.MockTransport(as_old_version)).get("/nothing/200?a")
+
+
+# --- nginx ------------------------------------------------------------------------------------------------
+
+NGINX_CONFIGURATION = """
+daemon off; master_process off; pid nginx.pid; events {{}}
+http {{
+    access_log off;
+    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+    upstream stock {{ {servers} }}
+    server {{
+        listen 127.0.0.1:{port};
+        location /stock/ {{ proxy_pass http://stock/; }}
+    }}
+}}
+"""
+
+
+@contextmanager
+def through_nginx(directory: Path, *replicas: str) -> Iterator[httpx.Client]:
+    """Start an nginx that strips the prefix /stock and balances requests over `replicas`, and yield a client for it."""
+    program = shutil.which("nginx")
+    if program is None:
+        assert os.environ.get("REQUIRE_NGINX") != "1", "REQUIRE_NGINX=1, but nginx is not installed"
+        pytest.skip("nginx is not installed: apt-get install nginx-light")
+    port, servers = free_port(), " ".join(f"server {url.removeprefix('http://')};" for url in replicas)
+    (directory / "nginx.conf").write_text(NGINX_CONFIGURATION.format(port=port, servers=servers))
+    url = f"http://127.0.0.1:{port}/stock"
+
+    def is_listening() -> bool:
+        with closing(socket.socket()) as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen([program, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as nginx:
+        try:
+            until(is_listening)
+            with httpx.Client(base_url=url, transport=Transport(url), timeout=LONG) as client:
+                yield client
+        finally:
+            nginx.kill()
+
+
+def test_two_replicas_take_part_behind_nginx_with_a_stripped_prefix(
+    trio: Trio, postgres: Postgres, tmp_path: Path
+) -> None:
+    caller, *hosts = trio.nodes.values()
+    one, other = (Shop(host, postgres) for host in hosts)
+    with (
+        serving(one.app) as first,
+        serving(other.app) as second,
+        through_nginx(tmp_path, first, second) as client,
+    ):
+        with caller.transaction(timeout=LONG), independent_calls():
+            client.post("/a%20b/200?c=d").raise_for_status()
+            client.post("/e/200").raise_for_status()
+            assert postgres.rows() == []
+        for name in "fg":
+            with pytest.raises(UsageError, match="was not sent"), caller.transaction(timeout=LONG):
+                client.post(f"/{name}/200").raise_for_status()
+                client.get("/nothing/200")
+    assert (postgres.rows(), len(one.requests), len(other.requests)) == (["a b", "e"], 2, 2)
+
+
+def test_an_error_page_of_nginx_is_not_blamed_on_the_middleware(
+    cluster: coordlib.Cluster, tmp_path: Path
+) -> None:
+    with (
+        through_nginx(tmp_path, f"http://127.0.0.1:{free_port()}") as client,
+        pytest.raises(VoteMissing, match=r"status 502.*gateway") as caught,
+        cluster.transaction(timeout=LONG),
+    ):
+        client.post("/")
+    assert "middleware" not in str(caught.value)
+
+
+@pytest.mark.parametrize(("calls", "cookie_bytes"), [(60, 0), (20, 3000)])
+def test_a_callee_votes_no_if_its_vote_would_not_pass_through_nginx(
+    cluster: coordlib.Cluster, tmp_path: Path, calls: int, cookie_bytes: int
+) -> None:
+    store = cluster.resource(Store("stock"))
+
+    def app(environ: Any, start_response: Any) -> list[bytes]:
+        with independent_calls():
+            for _ in range(int(environ["QUERY_STRING"])):
+                call(cluster, lambda tx: tx.enlist(store).append("row"))
+        start_response("200 OK", [("Set-Cookie", "a=" + "b" * cookie_bytes)])
+        return []
+
+    with serving(WSGIMiddleware(app, cluster)) as url, through_nginx(tmp_path, url) as client:
+        with (
+            pytest.raises(TransactionAborted, match=r"4 KiB.*smaller headers"),
+            cluster.transaction(timeout=LONG),
+        ):
+            client.post(f"/?{calls}").raise_for_status()
+        with cluster.transaction(timeout=LONG):
+            client.post("/?2").raise_for_status()
+    assert (store.rows, store.held) == (["row", "row"], {})

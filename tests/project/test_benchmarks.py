@@ -1,0 +1,115 @@
+"""The benchmark runs, and the pages show the recorded figures. No figure is checked, as it depends on the machine."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from benchmarks import loads
+from benchmarks.clients import AsyncEtcd, Etcd
+from benchmarks.measurements import MEASUREMENTS, Measurement
+from benchmarks.report import PAGES, RECORD, ROOT, Report, Row
+from benchmarks.stage import CoordlibServers, Stage
+from tests.support.etcd import servers
+
+TITLES = [title for measurement in MEASUREMENTS.values() for title in measurement.titles]
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_a_page_shows_the_recorded_figures(name: str) -> None:
+    page = (ROOT / name).read_text("utf-8")
+    assert "<!-- measured: " in page
+    assert Report.read(RECORD).fill(page) == page
+
+
+@pytest.mark.parametrize(
+    ("unit", "ours", "verdict"),
+    [
+        ("s", [1, 1.9], "better"),
+        ("s", [3, 2.1], "worse"),
+        ("/s", [1, 1.9], "worse"),
+        ("/s", [3, 2.1], "better"),
+        ("s", [1, 1, 2.1], "tie"),
+        ("s", [1], "-"),
+    ],
+)
+def test_a_side_wins_only_if_it_wins_every_round(unit: str, ours: list[float], verdict: str) -> None:
+    assert Row("Put", unit, "etcd", [[figure, 2] for figure in ours]).verdict == verdict
+
+
+def test_the_sides_warm_up_and_then_take_turns() -> None:
+    calls = []
+
+    def side(number: int) -> Callable[[float], list[float]]:
+        def one_round(_: float) -> list[float]:
+            calls.append(number)
+            return [number, 10 * number]
+
+        return one_round
+
+    rounds = Measurement(["a", "b"], lambda _: [side(1), side(2)]).run(2, is_quick=False)
+    assert calls == [1, 2, 1, 2, 2, 1]
+    assert rounds == {"a": [[1, 2], [1, 2]], "b": [[10, 20], [10, 20]]}
+
+
+def test_published_figures_are_the_median_and_the_range_of_the_runs() -> None:
+    runs = [Report("", {"Put": [[0.1, 2], [middle, 2], [99, 2]]}) for middle in (3, 8, 4)]
+    page = Report.summarising(runs).fill("<!-- measured: table --><!-- end -->")
+    assert "| Put | 4 s (3 to 8) | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
+
+
+def test_hand_overs_are_not_timed_if_the_lock_had_two_holders() -> None:
+    assert loads.hand_over_times([(0, 1), (6, 7), (3, 4)]) == [2, 2]
+    with pytest.raises(RuntimeError, match="at the same time"):
+        loads.hand_over_times([(0, 2), (1, 3)])
+
+
+@pytest.mark.slow
+def test_a_cluster_forms_and_grants_a_lock_behind_the_relay() -> None:
+    with Stage() as stage:
+        stage.add_latency()
+        (client,) = stage.workers(CoordlibServers(stage).connect)
+        assert len(client.call(loads.hold_in_turns, 2)) == 2
+
+
+def test_every_row_fits_into_100_columns_and_is_in_the_plot() -> None:
+    report = Report("", {title: [[12_345, 1000], [12_345, 1001]] for title in TITLES})
+    assert len(report.rows()) == len(report.rounds)
+    assert max(len(str(row)) for row in report.rows()) <= 100
+    words = "".join(ElementTree.fromstring(report.plot()).itertext())
+    assert [title for title in TITLES if title not in words] == []
+
+
+@pytest.mark.slow
+def test_a_quick_run_prints_its_rows_and_leaves_only_its_results(tmp_path: Path) -> None:
+    options = ["--quick", "--dir", str(tmp_path), "--out", str(tmp_path), "control"]
+    out = subprocess.check_output([sys.executable, "-m", "benchmarks", *options], cwd=ROOT, text=True)
+    (row,) = Report.read(tmp_path / "bench.json").rows()
+    assert str(row) in out.splitlines()
+    assert sorted(os.listdir(tmp_path)) == ["bench.json", "bench.svg"]
+
+
+@pytest.mark.slow
+def test_the_operations_work_in_etcd() -> None:
+    """With one server: among three, a pause of the machine would cause an election, which fails a call."""
+    with servers(count=1) as etcd, Stage() as stage:
+        address = etcd.servers[0].address
+        connect = partial(Etcd, address)
+        client, in_asyncio, watcher = stage.workers(
+            connect, partial(AsyncEtcd.open, address), partial(loads.Watcher, connect)
+        )
+        client.call(loads.put_times, 1)
+        assert watcher.call(loads.Watcher.delays, 1)
+        watcher.kill()  # the next values are no times
+        for operation in ("put", "get", "mint", "lock"):
+            assert client.call(loads.in_threads, operation, 1, 0)
+        (other,) = stage.workers(connect)
+        assert client.call(loads.hold_in_turns, 1) < other.call(loads.hold_in_turns, 1)
+        assert in_asyncio.call(loads.paced, "locked_put", 0)

@@ -1,0 +1,183 @@
+"""
+Every Python block of every page runs. docs/internals/contributing.md tells authors how.
+
+The blocks of a page run in order, as one module, in an empty directory. A traceback shows the lines of the page.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import importlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from textwrap import dedent
+from types import ModuleType
+from typing import Any
+
+import psycopg
+import pytest
+
+import coordlib
+from coordlib import databases
+from coordlib.api.cluster.node import ClusterNode
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.testing.ports import free_port
+from tests.integration.conftest import mariadb_server, postgresql_server
+from tests.support.clusters import SECRET
+from tests.support.etcd import servers
+
+__all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = {
+    path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+}
+BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
+FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
+SHOP = {
+    f"# {path.relative_to(ROOT / 'examples')}\n{path.read_text('utf-8')}"
+    for pattern in ("orders.py", "shipping.py", "inventory/[!_]*.py")
+    for path in (ROOT / "examples/shop").glob(pattern)
+}
+OTHER_SYSTEM = re.compile(r"# With (Redis|etcd)\b")
+STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
+
+
+@pytest.fixture
+def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """An empty PostgreSQL database. The page's resources accept test servers, and are closed at the end."""
+    name = f"page_{os.urandom(4).hex()}"
+    with psycopg.connect(postgresql_server.dsn(), autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    with ExitStack() as stack:
+
+        def make(kind: Any, *arguments: Any, **options: Any) -> Any:
+            return stack.enter_context(closing(kind(*arguments, **options, is_durable=False)))
+
+        for kind in ("PostgreSQL", "MariaDB", "SQLAlchemy"):
+            monkeypatch.setattr(databases, kind, partial(make, getattr(databases, kind)))
+        yield postgresql_server.dsn(name)
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """An empty working directory, and the variables of a cluster with one member."""
+    for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
+        monkeypatch.delenv(name)
+    members = f"a=tcp://127.0.0.1:{free_port()}"
+    settings = {"CLUSTER": "shop", "NODE": "a", "MEMBERS": members, "SECRET": SECRET, "DATA_DIR": "data"}
+    for name, value in settings.items():
+        monkeypatch.setenv(f"COORDLIB_{name}", value)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    for path in tmp_path.rglob("*.py"):
+        parts = path.relative_to(tmp_path).with_suffix("").parts
+        for length in range(len(parts)):
+            sys.modules.pop(".".join(parts[: length + 1]), None)
+
+
+@pytest.fixture
+def redis_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    if not shutil.which("redis-server"):
+        end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
+        end("Redis is not installed: apt-get install redis-server")
+    directory = tmp_path_factory.mktemp("redis")
+    command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout and any("ready to accept" in line.lower() for line in server.stdout)
+            with importlib.import_module("redis").Redis(unix_socket_path=str(directory / "socket")) as client:
+                yield client
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+def etcd_client() -> Iterator[Any]:
+    with servers(count=1) as etcd:
+        host, port = etcd.leader().address.split(":")
+        client = importlib.import_module("etcd3gw").client(host, int(port))
+        with client.session:
+            yield client
+
+
+def _close_handles_with(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A page, like an application, need not close its handles."""
+    construct = ClusterNode.__init__
+
+    def construct_and_note(node: ClusterNode, *arguments: Any, **options: Any) -> None:
+        construct(node, *arguments, **options)
+        if node.name:  # handles of a simulation have none, and end with it
+            stack.callback(node.close, None)
+
+    monkeypatch.setattr(ClusterNode, "__init__", construct_and_note)
+
+
+def _import_as(path: Path, source: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(source, "utf-8")
+    importlib.invalidate_caches()
+    importlib.import_module(".".join(path.with_suffix("").parts))
+
+
+def test_one_page_shows_the_shop_as_it_is() -> None:
+    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/guide/web-services.md"])) == set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["Redis", "etcd"])
+def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRequest) -> None:
+    blocks = BLOCK.findall(PAGES[ROOT / "docs/start/migrating.md"])
+    (source,) = (block for block in blocks if block.startswith(f"# With {system}"))
+    exec(source, {system.lower(): request.getfixturevalue(f"{system.lower()}_client")})
+
+
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(path, id=path.stem, marks=[pytest.mark.slow] if STARTS_A_SERVER.search(text) else [])
+        for path, text in PAGES.items()
+        if BLOCK.search(text)
+    ],
+)
+@pytest.mark.usefixtures("patient")
+def test_the_page_runs(
+    page: Path,
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def printed() -> list[str]:
+        return capsys.readouterr().out.splitlines()
+
+    module = ModuleType("page")
+    monkeypatch.setitem(sys.modules, "page", module)  # dataclasses look up the types of their fields there
+    with asyncio.Runner() as runner, ExitStack() as stack:
+        _close_handles_with(stack, monkeypatch)
+        vars(module).update(
+            coordlib=coordlib,
+            cluster=stack.enter_context(coordlib.local()),
+            fixture=request.getfixturevalue,
+            printed=printed,
+        )
+        for block in BLOCK.finditer(PAGES[page]):
+            source = dedent(block[1])
+            if source in SHOP or OTHER_SYSTEM.match(source):
+                continue  # it has its own tests
+            if named := FILE_NAME.match(source):
+                _import_as(Path(named[1]), source)
+                continue
+            source = "\n" * PAGES[page].count("\n", 0, block.start(1)) + source
+            code = compile(source, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+            if coroutine := eval(code, vars(module)):
+                runner.run(coroutine)

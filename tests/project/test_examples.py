@@ -1,0 +1,204 @@
+"""Every example runs unchanged in its own process."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import coordlib
+from tests.integration.cli.conftest import Members, solo
+from tests.integration.conftest import postgresql_server
+from tests.support.programs import until
+
+__all__ = ["postgresql_server", "solo"]  # fixtures
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "examples"
+
+
+def environment(**values: str) -> dict[str, str]:
+    inherited = {k: v for k, v in os.environ.items() if not k.startswith("COORDLIB_")}
+    paths = [str(ROOT), str(ROOT / "transports"), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {**inherited, "PYTHONPATH": os.pathsep.join(paths), **values}
+
+
+def run(program: str, **values: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-W", "error", str(EXAMPLES / program)],
+        env=environment(**values),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_every_example_has_a_test() -> None:
+    tests = Path(__file__).read_text("utf-8")
+    assert [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tests] == []
+
+
+def test_quickstart_needs_no_configuration() -> None:
+    assert "eur = 1.09" in run("quickstart.py")
+
+
+def test_order_over_two_services_is_atomic() -> None:
+    """One order succeeds, the second service refuses one, and the block of one raises. No reservation remains."""
+    assert run("transfer.py").splitlines() == [
+        "before: 5 pieces, 100 of money, 0 orders, 0 reserved",
+        "after o-1: 3 pieces, 60 of money, 1 orders, 0 reserved",
+        "o-2 was refused (vote-no)",
+        "after o-2: 3 pieces, 60 of money, 1 orders, 0 reserved",
+        "o-3: the customer has left",
+        "after o-3: 3 pieces, 60 of money, 1 orders, 0 reserved",
+    ]
+
+
+def by_time(program: str) -> list[str]:
+    """The parts of an output. Each has a title, and lines for the members."""
+    return re.findall(r"^\w.*\n((?:  .*\n)+)", run(program), flags=re.M)
+
+
+@pytest.mark.slow
+def test_feature_flags_are_served_in_a_cut_off_data_centre() -> None:
+    """The third member answers with its old flags, and with the new ones when it is back."""
+    connected, cut_off, back = by_time("feature_flags.py")
+    assert connected.count("on for 10 %") == 3
+    assert (cut_off.count("on for 50 %"), cut_off.count("n3: on for 10 %, 6")) == (2, 1)
+    assert back.count("on for 50 %") == 3
+
+
+@pytest.mark.slow
+def test_presence_merges_what_both_sides_of_a_cut_have_written() -> None:
+    """Users of the other side go offline meanwhile. But they stay in the room that they have entered."""
+    _, cut, back = by_time("presence.py")
+    assert "n1: online: ada, alan; in the lobby: ada, alan, grace\n" in cut
+    assert "n2: online: grace, linus; in the lobby: ada, grace, linus\n" in cut
+    assert back.count("online: ada, alan, grace, linus; in the lobby: ada, alan, grace, linus\n") == 2
+
+
+@pytest.mark.slow
+def test_the_scheduler_outlives_its_leader(solo: Members) -> None:
+    assert run("scheduler.py", **solo.environment).splitlines() == [
+        "the daily report is sent",
+        "the leader is killed",
+        "8 of 8 jobs are done",
+    ]
+
+
+def test_asyncio_service_loses_no_update() -> None:
+    """Twenty tasks take two apples each under one lock, so forty are sold."""
+    out = run("asyncio_service.py")
+    assert "60 of 100 left" in out
+    assert "as expected" in out
+
+
+@pytest.mark.slow
+def test_faults_break_only_the_shop_without_tokens() -> None:
+    """The test runs as in a project that has coordlib installed: pytest finds the plugin by its entry point."""
+    done = subprocess.run(
+        [
+            *(sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider"),
+            *("--rootdir", str(EXAMPLES), "-c", os.devnull),
+            str(EXAMPLES / "test_orders_under_faults.py"),
+        ],
+        env=environment(),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout
+    assert "11 passed" in done.stdout
+    assert "simulated with seed" in done.stdout  # the seed of the failure
+
+
+def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:
+    """Three forked workers together count to fifteen."""
+    out = run("client_worker.py", **solo.environment)
+    assert "3 of 3 workers" in out
+    assert solo.clusters["solo"].map("served")["count"] == 15
+
+
+@pytest.mark.slow
+def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
+    """Eight forked processes mint ids, and two of them are killed."""
+    out = run("worker_pool.py", **solo.environment)
+    assert "8 processes" in out
+    assert "160000 ids, 0 of them minted twice" in out
+
+
+@pytest.mark.slow
+def test_a_table_follows_the_accounts_in_spite_of_kill_9(solo: Members) -> None:
+    """Five workers are killed, one after the other."""
+    out = run("accounts.py", **solo.environment)
+    assert "the table is right" in out
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")  # it decides what happens without PostgreSQL
+def test_the_shop_passes_its_own_tests() -> None:
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
+    done = subprocess.run(
+        command, cwd=EXAMPLES / "shop", env=environment(), capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+def test_one_command_starts_the_shop_and_a_signal_ends_it() -> None:
+    command = [sys.executable, "-m", "examples.shop"]
+    with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as shop:
+        assert shop.stdout is not None
+        try:
+            placed, refused, *_ = [shop.stdout.readline() for _ in range(4)]
+        finally:
+            shop.terminate()
+    assert placed.startswith("2 apples: 201 ")
+    assert (refused, shop.returncode) == ('200 apples: 409 {"detail":"sold out"}\n', 0)
+
+
+@pytest.mark.parametrize("files", ["orders.py", "inventory/*.py", "shipping.py"])
+def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str) -> None:
+    text = "".join(path.read_text() for path in (EXAMPLES / "shop").glob(files))
+    assert 0 < len(re.findall(r"(?im)^.*(?:coordlib|cluster).*$", text)) <= 10
+
+
+@pytest.mark.slow
+def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
+    """The processes that request it exit before a worker starts, which would have released a lock."""
+    (tmp_path / "queue").mkdir()
+    folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path / "queue"))
+    (tmp_path / "queue_settings.py").write_text(
+        f"broker_url = 'filesystem://localhost'\nbroker_transport_options = {folders}\n"
+    )
+    paths = os.pathsep.join(map(str, (EXAMPLES, tmp_path)))
+    local = {"COORDLIB_LOCAL_DIR": str(tmp_path / "cluster")}
+    values = {**local, "CELERY_CONFIG_MODULE": "queue_settings", "PYTHONPATH": paths}
+
+    def request(*indexes: str) -> list[str]:
+        command = [sys.executable, str(EXAMPLES / "celery_once.py"), *indexes]
+        return subprocess.check_output(command, env=environment(**values), text=True).splitlines()
+
+    assert request("books", "books") == ["books was queued", "books is already queued"]
+    assert request("books", "films") == ["books is already queued", "films was queued"]
+    command = [sys.executable, "-m", "celery", "--app=celery_once", "worker", "-c2", "--without-mingle"]
+    with (
+        coordlib.Cluster.from_env(local) as cluster,
+        subprocess.Popen(command, env=environment(**values)) as worker,
+    ):
+        try:
+            until(
+                lambda: not any(cluster.lease(f"rebuild-{name}").remaining() for name in ("books", "films"))
+            )
+            assert request("books") == ["books was queued"]
+            until(lambda: cluster.map("rebuilds").snapshot() == {"books": 2, "films": 1})
+        finally:
+            worker.terminate()

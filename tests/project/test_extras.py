@@ -1,0 +1,81 @@
+"""Each extra works without the others: a program that can import only its packages uses it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterable
+from importlib import metadata
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.support.programs import HERE
+
+PROJECT = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+
+SQLALCHEMY = "import sqlalchemy; databases.SQLAlchemy('db', sqlalchemy.create_engine('{}://')).close()"
+USES = {
+    "apscheduler": "from coordlib.contrib.apscheduler import OnceExecutor; OnceExecutor(cluster)",
+    "asyncpg": "import asyncpg",
+    "celery": "import coordlib.contrib.celery",
+    "django": "from coordlib.contrib.django import TransactionMiddleware",
+    "etcd": "coordlib.Cluster('shop', log='etcd://host', secret=generate_secret(bytes))",
+    "eventsourcing": "import coordlib.contrib.eventsourcing",
+    "http": "import coordlib.cli.http; cluster.asgi()",
+    "httpx": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
+    "httpx2": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
+    "mariadb,sqlalchemy": SQLALCHEMY.format("mariadb+pymysql"),
+    "mariadb": "databases.MariaDB",
+    "opentelemetry": "cluster.trace()",
+    "postgresql,sqlalchemy": SQLALCHEMY.format("postgresql+psycopg") + "; import sqlalchemy.ext.asyncio",
+    "postgresql": "databases.PostgreSQL",
+    "psycopg2,sqlalchemy": SQLALCHEMY.format("postgresql+psycopg2"),
+    "psycopg2": "import coordlib.databases.postgresql.psycopg2",
+    "requests": "from coordlib.contrib.requests import Adapter; Adapter(['http://shop'])",
+    "rich": "import coordlib.cli.watch",
+    "sqlalchemy": "databases.SQLAlchemy, databases.AsyncSQLAlchemy",
+    "tooz": "import coordlib.contrib.tooz",
+}
+PROGRAM = """
+import sys
+sys.modules.update(dict.fromkeys(sys.argv[1:]))  # their import fails
+import coordlib
+from coordlib import databases
+from coordlib.wire.keys import generate_secret
+cluster = coordlib.local()
+"""
+
+
+def installed_with(requirements: Iterable[str], extras: Iterable[str] = ()) -> set[str]:
+    """The distributions that pip installs for the requirements of a package with these extras."""
+    names = set()
+    for wanted in map(Requirement, requirements):
+        if not wanted.marker or any(wanted.marker.evaluate({"extra": extra}) for extra in ("", *extras)):
+            names |= {str(canonicalize_name(wanted.name))}
+            names |= installed_with(metadata.requires(wanted.name) or (), wanted.extras)
+    return names
+
+
+@pytest.fixture(scope="module")
+def distributions() -> dict[str, set[str]]:
+    """By the name of their top-level module."""
+    found = metadata.packages_distributions().items()
+    return {module: set(map(canonicalize_name, names)) for module, names in found}
+
+
+def test_each_extra_for_users_is_tried() -> None:
+    assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs", "release"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("extras", USES)
+def test_an_extra_needs_no_other(extras: str, distributions: dict[str, set[str]]) -> None:
+    wanted = [*PROJECT["dependencies"], *(line for extra in extras.split(",") for line in EXTRAS[extra])]
+    allowed = {"coordlib", *installed_with(wanted)}
+    hidden = [module for module, names in distributions.items() if not names & allowed]
+    assert "pytest" in hidden
+    subprocess.run([sys.executable, "-c", PROGRAM + USES[extras], *hidden], check=True, timeout=60)

@@ -1,0 +1,356 @@
+"""A bank: transactions move money between maps, databases and services, and the total never changes.
+
+Each process starts transactions and hosts a service with a journal on its own machine. It uses two shared databases,
+and runs an agent that finishes abandoned transactions. All of this is production code:
+`coordlib.txn`, and calls between applications over the simulated connections.
+
+Some transactions hold the lock of a vault. Its token guards them. Sometimes an operator
+declares that decisions may have been lost, so that no process presumes an abort (`coordlib tx skip`).
+
+The checks, during the run or at its end:
+
+* All parts of a transaction have the same outcome, and no part ends before the decision.
+* Only the holder of its lock changes a vault.
+* An initiator that got "committed" or "aborted" got the truth.
+* A call runs once. Reserved money is not reserved twice. The total stays the same.
+* At the end nothing is in doubt and nothing is pending.
+
+The stores are in `stores`, the part of each process in `bank_process`, and the model of the log in
+`tests.simulation.checks.decisions`.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Final, NoReturn
+
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.cbor import decode, encode
+from coordlib.errors import HeuristicOutcome, TransactionAborted, TransactionConflict
+from coordlib.machine import commands
+from coordlib.machine.maps import Maps
+from coordlib.operations.request import OpGen, Request
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.processes import ClientProcess
+from coordlib.wire.messages import RequestKind
+from tests.simulation.campaign.workloads.bank_process import (
+    MAP,
+    MAP_KEYS,
+    VAULT_NAMES,
+    VAULTS,
+    BankProcess,
+    Settings,
+    Transfer,
+)
+from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.stores import (
+    BALANCE,
+    Book,
+    FailingJournal,
+    Ledger,
+    Part,
+    State,
+)
+from tests.simulation.checks.decisions import Decision, Decisions
+
+__all__ = ["Bank"]
+
+SKEW: Final = b"skew"
+PAIR: Final = (b"x", b"y")
+
+
+class Bank(Service):
+    """Transfers between all kinds of stores, and a pair of accounts that must not both be emptied."""
+
+    name = "bank"
+    weight = 1.0
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self.chance = chance = site.world.choices.stream("bank")
+        self.settings = Settings.draw(chance)
+        # How often operators skip. A separate stream, so that it does not affect the others.
+        self.operators = site.world.choices.stream("bank people")
+        self.journals = site.world.choices.stream("bank journals")
+        self.journal_share = self.journals.choice((0.0, 0.02, 0.15))  # share of writes that fail
+        self.vault_share = site.world.choices.stream("bank vaults").choice((0.0, 0.2, 0.5))
+        self._vaults: dict[bytes, int] = {}  # the last accepted token
+        self.skip_share = self.operators.choice((0.0,) * 5 + (0.01, 0.03))
+        self.databases = [Book(self, "db/a"), Book(self, "db/b")]
+        self.ledgers: dict[str, Ledger] = {}  # by machine
+        self.bank_processes: dict[Worker, BankProcess] = {}
+        self.transfers: dict[bytes, Transfer] = {}
+        self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
+        self._is_used = site.load.weights.get(self.name, 0) > 0
+        self._total_of_maps = BALANCE * len(MAP_KEYS)
+        self._broken: tuple[str, str] | None = None
+        self._touched = {
+            key: [0, 0] for key in MAP_KEYS
+        }  # numbers of acknowledged commits and of unknown outcomes
+
+    # -- state -------------------------------------------------------------------------------------------------------
+
+    @property
+    def decisions(self) -> Decisions:
+        decisions: Decisions = self.site.world.observer.decisions
+        return decisions
+
+    def decision(self, gtid: bytes) -> Decision | None:
+        return self.decisions.all.get(gtid)
+
+    def broken(self, check: str, message: str) -> NoReturn:
+        """Report a violation. The caller may take it for an error of the store, so `check` raises it again."""
+        self._broken = self._broken or (check, f"{message} [seen at {self.site.world.now} ms]")
+        self.site.broken(check, message)
+
+    def hit(self, mark: str) -> None:
+        self.site.marks.hit(mark)
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether the log has pending branches. Otherwise there is nothing to sweep."""
+        return bool(self._pending())
+
+    @property
+    def books(self) -> list[Book]:
+        return [*self.databases, *self.ledgers.values()]
+
+    def parts_of(self, gtid: bytes) -> list[Part]:
+        """Return the parts that wrote or were prepared."""
+        return [part for book in self.books for key, part in book.parts.items() if key[0] == gtid]
+
+    # -- processes ---------------------------------------------------------------------------------------------------
+
+    def worker_started(self, worker: Worker) -> None:
+        if not self._is_used:
+            return
+        machine = self._machine(worker.process)
+        if machine not in self.ledgers:
+            journal = FailingJournal(self, self.journals, self.journal_share)
+            self.ledgers[machine] = Ledger(self, f"ledger/{machine}", journal)
+        self.bank_processes[worker] = BankProcess(self, worker, self.ledgers[machine])
+
+    def _machine(self, process: ClientProcess) -> str:
+        """Return the machine of a process: a member's host is one. A new client may take over that of an ended client."""
+        if process.host in self.site.world.members:
+            return process.host
+        used = {bank_process.ledger.name for bank_process in self.bank_processes.values()}
+        return next(name for place in count(1) if f"ledger/{(name := f'desk{place}')}" not in used)
+
+    def worker_ended(self, worker: Worker) -> None:
+        bank_process = self.bank_processes.pop(worker, None)
+        if bank_process is None:
+            return
+        bank_process.end()
+        for transfer in bank_process.transfers.values():
+            if self.decision(transfer.gtid) is None and any(
+                p.state == State.PREPARED for p in transfer.parts
+            ):
+                self.hit("tx_initiator_died_undecided")
+        for part in bank_process.ledger.parts.values():
+            if part.state == State.PREPARED:
+                self.hit("tx_participant_died_promised")
+                break
+
+    # -- operations --------------------------------------------------------------------------------------------------
+
+    def begin(self, worker: Worker) -> None:
+        stream = worker.stream(self.site, self.name)
+        bank_process = self.bank_processes[worker]
+        chance = stream.random()
+        if chance < 0.15:
+            self._withdraw(bank_process, stream)
+        elif chance < 0.25:
+            self._read_at_one_revision(bank_process, stream)
+        else:
+            self._transfer(bank_process, stream)
+
+    def _transfer(self, bank_process: BankProcess, stream: RandomStream) -> None:
+        worker = bank_process.worker
+        transfer = bank_process.draw(stream)
+        what = f"transfer {transfer.plan}"
+
+        def ended(task: Task) -> None:
+            self._record_result(transfer, task)
+
+        self.site.begin(
+            worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended
+        )
+
+    def _record_result(self, transfer: Transfer, task: Task) -> None:
+        """Record the conclusion of the initiator."""
+        error = task.error
+        if task.outcome is Outcome.DONE:
+            transfer.result = True
+        elif isinstance(error, HeuristicOutcome):
+            self.hit("tx_heuristic")
+        elif task.outcome is Outcome.REFUSED:
+            transfer.result = False
+            if isinstance(error, TransactionConflict):
+                self.hit("tx_conflict")
+            elif isinstance(error, TransactionAborted):
+                self.hit(f"tx_told_{error.reason}")
+        for key in transfer.keys:
+            self._touched[key][transfer.result is None] += transfer.result is not False
+        self._check_agreement(transfer.gtid)
+
+    # -- checks of a transaction -------------------------------------------------------------------------------------
+
+    def ending(self, part: Part, commit: bool) -> None:
+        """Check the outcome of a prepared part before it ends: it must agree with the decision."""
+        transfer = self.transfers[part.gtid]
+        if commit:
+            self.hit("tx_branch_committed")
+            if not transfer.is_alone(part) and not self._is_committed(transfer):
+                self.broken("early commit", f"result to commit before the decision: {part}")
+            decision = self.decision(part.gtid)
+            if decision is not None and decision.is_committed and part.bqual not in decision.pending:
+                self.broken(
+                    "forgotten", f"the log no longer waits for this branch, which has not ended: {part}"
+                )
+        elif self._is_committed(transfer):
+            self.broken(
+                "atomic", f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}"
+            )
+
+    def _is_committed(self, transfer: Transfer) -> bool:
+        decision = self.decision(transfer.gtid)
+        return decision is not None and decision.is_committed
+
+    def _check_agreement(self, gtid: bytes, *, is_over: bool = False) -> None:
+        """Check that all ended parts and the initiator agree on the outcome."""
+        transfer = self.transfers.get(gtid)
+        if transfer is None:
+            return
+        ends: dict[bool, str] = {}
+        for part in transfer.parts:
+            if part.is_by_hand or not any(part.changes.values()):
+                continue
+            if part.state == State.COMMITTED:
+                ends[True] = str(part)
+            elif part.was_prepared and part.state == State.ROLLED_BACK:
+                ends[False] = str(part)
+        decision = self.decision(gtid)
+        if decision is not None and (decision.is_committed or transfer.keys):
+            ends[decision.is_committed] = str(decision)
+        if transfer.result is not None and (is_over or not transfer.result):
+            ends[transfer.result] = f"{transfer.plan} of {transfer.who} got this result"
+        if len(ends) > 1:
+            self.broken("atomic", f"committed: {ends[True]}; aborted: {ends[False]}")
+
+    # -- replicated state only ---------------------------------------------------------------------------------------
+
+    def _withdraw(self, bank_process: BankProcess, stream: RandomStream) -> None:
+        """Withdraw money. One of the two accounts may be overdrawn, but not their sum, so the transaction must read both."""
+        amount = stream.randint(1, 9)
+        mine = stream.choice(PAIR)
+
+        def withdraw(task: Task) -> OpGen[None]:
+            buffer = WriteBuffer(bank_process.process, is_read_only=False)
+            values = {}
+            for key in PAIR:
+                value = yield from buffer.get_gen(SKEW, key)
+                values[key] = 0 if value is None else decode(value)
+            taken = -amount if sum(values.values()) >= amount else 20
+            buffer.put(SKEW, mine, encode(values[mine] + taken))
+            yield from bank_process.state_only_gen(buffer.change(has_branches=False))
+
+        def ended(task: Task) -> None:
+            if isinstance(task.error, TransactionConflict):
+                self.hit("tx_conflict")
+
+        self.site.begin(
+            bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2
+        )
+
+    def _read_at_one_revision(self, bank_process: BankProcess, stream: RandomStream) -> None:
+        """Read some values. One revision must have had all of them."""
+        places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in MAP_KEYS], 3)
+        since = self.site.revision_min
+
+        def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
+            buffer = WriteBuffer(bank_process.process, is_read_only=True)
+            found = {}
+            for name, key in places:
+                found[name, key] = yield from buffer.get_gen(name, key)
+            return found
+
+        def ended(task: Task) -> None:
+            if isinstance(task.error, TransactionConflict):
+                self.hit("tx_conflict_at_a_read")
+            if task.outcome is Outcome.DONE:
+                self.hit("tx_read_at_one_revision")
+                if not self.site.contents.were_together(task.result, since):
+                    self.broken("one revision", f"{task}: no revision had these values")
+
+        self.site.begin(bank_process.worker, self.name, f"look at {places}", look, ended)
+
+    def check(self) -> None:
+        if self._broken is not None:
+            self.site.broken(*self._broken)
+        contents = self.site.contents
+        pair = [decode(value) for key in PAIR if (value := contents.value(SKEW, key)) is not None]
+        for vault in VAULT_NAMES:
+            value = contents.value(VAULTS, vault)
+            token = 0 if value is None else decode(value)
+            if token < self._vaults.get(vault, 0):
+                self.broken(
+                    "guards", f"{vault!r} was changed with token {token}, after {self._vaults[vault]}"
+                )
+            self._vaults[vault] = token
+        if sum(pair) < 0:
+            self.broken("serialisable", f"the two accounts hold {pair}: two withdrawals used the same money")
+
+    # -- the end -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_quiet(self) -> bool:
+        return (
+            all(book.is_quiet for book in self.books)
+            and all(bank_process.is_quiet for bank_process in self.bank_processes.values())
+            and not self.has_pending
+        )
+
+    def describe(self) -> str:
+        """Return the unfinished work as text."""
+        lines = [
+            str(part) for book in self.books for part in book.parts.values() if part.state == State.PREPARED
+        ]
+        lines += [f"{d} pending {[b.hex() for b in d.pending]}" for d in self._pending()]
+        lines += [f"{o.worker.name}: {o.describe()}" for o in self.bank_processes.values() if not o.is_quiet]
+        return "; ".join(lines)
+
+    def _pending(self) -> list[Decision]:
+        return [d for d in self.decisions.all.values() if d.pending]
+
+    def read_back(self, worker: Worker, client: str) -> OpGen[None]:
+        if not self._is_used:
+            return
+        deadline_ms = worker.process.clock() + 5000
+        total = 0
+        for key in MAP_KEYS:
+            reply = yield Request(RequestKind.QUERY, Maps.get.encode(MAP, key), deadline_ms)
+            (value,) = commands.decode_reply(reply)
+            balance, touched = (BALANCE, 0) if value is None else decode(value)
+            total += balance
+            known, unknown = self._touched[key]
+            if not known <= touched <= known + unknown:
+                self.broken(
+                    "bank",
+                    f"{key!r} was changed {touched} times, but {known} transactions committed and {unknown} are unknown",
+                )
+        self._total_of_maps = total
+
+    def judge(self) -> None:
+        for gtid in self.transfers:
+            self._check_agreement(gtid, is_over=True)
+        by_hand = sum(
+            sum(part.changes.values())
+            for book in self.books
+            for part in book.parts.values()
+            if part.is_by_hand and self._is_committed(self.transfers[part.gtid])
+        )
+        total = self._total_of_maps + by_hand + sum(book.total for book in self.books)
+        expected = BALANCE * (len(MAP_KEYS) + sum(len(book.accounts) for book in self.books))
+        if total != expected:
+            self.broken("bank", f"the total is {total}, but {expected} was paid in")

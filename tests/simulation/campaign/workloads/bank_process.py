@@ -1,0 +1,657 @@
+"""The bank in one process: its own transactions, a hosted service, and an agent for recovery.
+
+Everything here ends with its process. The stores survive it, and `bank` has the checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.locks.lock import Acquisition
+from coordlib.cbor import decode, encode
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    NoQuorum,
+    RemoteProtocolError,
+    ServiceUnreachable,
+    StorageFailed,
+    TransactionAborted,
+)
+from coordlib.machine import commands
+from coordlib.machine.services import Services
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.node.effects import InboundCall
+from coordlib.operations.request import Do, OpGen, Pause, Request, Together
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.txn.branches import Branch, Resource
+from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
+from coordlib.txn.gtid import GtidMinter, node_tag
+from coordlib.txn.journal import JournalBranch, JournalResource
+from coordlib.txn.recovery import Recovered, complete_gen, recover_gen, sweep_gen
+from coordlib.txn.service import (
+    RemoteParticipant,
+    ServiceCall,
+    Status,
+    Verb,
+    decode_service_call,
+    decode_service_reply,
+)
+from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
+from coordlib.txn.transaction import StateChange, TransactionRecord
+from coordlib.wire.messages import CallStatus, RequestKind
+from tests.simulation.campaign.workloads.site import Task, Worker
+from tests.simulation.campaign.workloads.stores import (
+    BALANCE,
+    Connection,
+    Ledger,
+    LedgerHandler,
+    Part,
+)
+from tests.simulation.locks import acquire_gen
+
+if TYPE_CHECKING:
+    from tests.simulation.campaign.workloads.bank import Bank
+
+__all__ = ["MAP", "MAP_KEYS", "VAULTS", "VAULT_NAMES", "BankProcess", "Leg", "Settings", "Transfer"]
+
+MAP: Final = b"bank"
+MAP_KEYS: Final = tuple(b"m%d" % place for place in range(3))
+VAULTS: Final = b"vaults"
+VAULT_NAMES: Final = (b"vault-0", b"vault-1")
+VAULT_SECONDS: Final = 0.5
+SERVICE: Final = "desk"
+UNREGISTER_SHARE: Final = 0.03
+TIME_EVERY_MS: Final = 5000
+FORGET_AFTER_MS: Final = 300
+PAUSED_MS: Final = 50
+CALLS_MAX: Final = 8
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings of the bank in one run."""
+
+    flaky: float  # share of requests to stores whose request or reply is lost
+    io_ms_max: int  # usual time of a request to a store
+    slow_share: float  # share of requests to stores that take seconds
+    timeouts_ms: tuple[int, ...]
+    by_hand_share: float  # share of prepared branches that an administrator ends
+    agent_ms: int  # interval of the agent
+    refusals: float  # share of service operations that raise an error
+    ended_max: int  # number of ended branches that a service remembers
+
+    @classmethod
+    def draw(cls, chance: RandomStream) -> Settings:
+        return cls(
+            flaky=chance.choice((0.0, 0.0, 0.03, 0.15)),
+            io_ms_max=chance.choice((0, 10, 100, 400)),
+            slow_share=chance.choice((0.0, 0.02, 0.1)),
+            timeouts_ms=chance.choice(((2000,), (1000, 4000), (300, 3000, 10_000))),
+            by_hand_share=chance.choice((0.0, 0.0, 0.0, 0.02)),
+            agent_ms=chance.choice((500, 1500)),
+            refusals=chance.choice((0.0, 0.03)),
+            ended_max=chance.choice((100_000, 100_000, 1, 5)),
+        )
+
+
+class Leg(NamedTuple):
+    """One step of a transfer: a change of an account, or a read (amount 0)."""
+
+    kind: str  # "map", "book", "service"
+    place: str
+    account: str
+    amount: int
+
+
+class Transfer:
+    """A transaction, with the facts that the checks need."""
+
+    def __init__(self, plan: tuple[Leg, ...], who: str) -> None:
+        self.plan = plan
+        self.who = who
+        self.gtid = b""
+        self.parts: list[Part] = []
+        self.keys: tuple[bytes, ...] = ()  # keys of the map that its decision changes
+        self.grant: Acquisition | None = None  # of the lock of the vault that it changes
+        self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
+
+    def is_alone(self, part: Part) -> bool:
+        """Whether the transaction has nothing but this part, so that it may commit directly."""
+        return not self.keys and self.grant is None and self.parts == [part]
+
+
+class BankProcess:
+    """See the module's docstring. It is the `Recovery` of its process."""
+
+    def __init__(self, bank: Bank, worker: Worker, ledger: Ledger) -> None:
+        self.bank = bank
+        self.worker = worker
+        self.process = worker.process
+        self.process_name = worker.name
+        self.request_timeout_ms = worker.process.timing.request_timeout_ms
+        self.stream = stream = worker.stream(bank.site, "bank process")
+        self._vault_stream = worker.stream(bank.site, "bank vaults")
+        settings = self.settings = bank.settings
+        self.is_ended = False
+        self.transfers: dict[bytes, Transfer] = {}  # unfinished transactions of this process
+        self.counters: dict[str, int] = {}
+        self._minter = GtidMinter()
+        self.node = ledger.name.partition("/")[2]  # the machine: a journal survives the processes that use it
+        self._node_tag = node_tag(self.node)
+        self._time: tuple[int, int, int] | None = (
+            None  # transaction time, the clock at that time, the horizon
+        )
+        self._left: list[Unfinished] = []
+        self._forgets: list[tuple[bytes, bytes]] = []
+        self._is_forgetting = False
+        self._searching: dict[str, None] = {}
+        self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
+        self._is_sweeping = False
+        self._calls = 0
+        self._registered = 0  # session with the registered service
+        self._is_registering = False
+        self.context = CommitContext(self.clock, self.finish_later, self.forget, self.counters)
+        self.connections = {book.name: Connection(book, stream, settings.flaky) for book in bank.databases}
+        self.ledger = ledger
+        self.journal = JournalResource(ledger.name, ledger.journal, LedgerHandler(ledger))
+        share, ledger.journal.share = ledger.journal.share, 0.0
+        self.journal.start()  # the service would not start after an error
+        ledger.journal.share = share
+        self.service_branches = ServiceBranches(
+            self.node, self._node_tag, self, nullcontext(), ended_max=settings.ended_max
+        )
+        self.process.set_call_handler(self._called)
+        self._later(stream.randint(1, settings.agent_ms), self._run_agent)
+
+    def end(self) -> None:
+        """Handle the end of the process."""
+        self.is_ended = True
+        for name, count in self.counters.items():
+            if count:
+                self.bank.hit(f"tx_{name}")
+        self.counters.clear()
+
+    @property
+    def cluster_uuid(self) -> bytes:
+        return self.process.cluster_uuid
+
+    @property
+    def is_quiet(self) -> bool:
+        return not (self._forgets or self._is_forgetting or self.service_branches.live or self.transfers)
+
+    def describe(self) -> str:
+        left = [unfinished.gtid.hex() for unfinished in self._left]
+        works = [f"{work.state.value} {work.gtid.hex()}" for work in self.service_branches.live.values()]
+        return f"unfinished {left}, to forget {len(self._forgets)}, works {works}, transfers {len(self.transfers)}"
+
+    # -- running operations ------------------------------------------------------------------------------------------
+
+    def clock(self) -> int:
+        return self.process.clock()
+
+    def _later(self, delay_ms: int, action: Callable[[], None]) -> None:
+        def act() -> None:
+            if self.is_ended or not self.process.is_up:
+                return
+            if self.process.is_paused:
+                self.bank.site.world.after(PAUSED_MS, act)
+            else:
+                action()
+
+        self.bank.site.world.after(delay_ms, act)
+
+    def slow(self, operation: OpGen[Any]) -> OpGen[Any]:
+        """Run the same operation, with delays before and after the requests to its stores."""
+        try:
+            step = next(operation)
+            while True:
+                takes_ms = self._draw_delay_ms() if isinstance(step, Do | Together) else 0
+                before_ms = self.stream.randint(0, takes_ms) if takes_ms else 0
+                try:
+                    if before_ms:
+                        yield Pause(before_ms / 1000)
+                    result = yield step
+                    if takes_ms > before_ms:
+                        yield Pause((takes_ms - before_ms) / 1000)
+                except GeneratorExit:
+                    operation.close()
+                    raise
+                except BaseException as error:
+                    step = operation.throw(error)
+                else:
+                    step = operation.send(result)
+        except StopIteration as stop:
+            return stop.value
+
+    def _draw_delay_ms(self) -> int:
+        settings = self.settings
+        is_slow = settings.slow_share and self.stream.random() < settings.slow_share
+        if is_slow and not self.bank.site.is_stopped:  # finish quickly at the end of the run
+            return self.stream.choice((500, 1500, 4000, 12_000))  # longer than most transactions may take
+        return self.stream.randint(0, settings.io_ms_max) if settings.io_ms_max else 0
+
+    def _start(self, operation: OpGen[Any], done: Callable[[Any], None] = lambda _: None) -> None:
+        """Run an operation in the background. `done` gets its result, or None after an expected error."""
+        if self.is_ended or not self.process.is_up:
+            return
+
+        def run() -> OpGen[None]:
+            result = None
+            try:
+                result = yield from self.slow(operation)
+            except (CoordError, ConnectionError):
+                pass  # nobody was reachable
+            done(result)
+
+        self.process.start_operation(run())
+
+    # -- recovery ----------------------------------------------------------------------------------------------------
+
+    def is_live(self, gtid: bytes) -> bool:
+        return gtid in self.transfers or self.service_branches.is_live(gtid)
+
+    def count(self, name: str, number: int = 1) -> None:
+        self.counters[name] = self.counters.get(name, 0) + number
+
+    def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
+        self._forgets += branches
+        if not self._is_forgetting:
+            self._is_forgetting = True
+            self._later(FORGET_AFTER_MS, self._forget_now)
+
+    def _forget_now(self) -> None:
+        batch, self._forgets = self._forgets, []
+
+        def done(reply: bytes | None) -> None:
+            self._is_forgetting = False
+            if reply is None:
+                self._forgets += batch
+            if self._forgets:
+                self._is_forgetting = True
+                self._later(FORGET_AFTER_MS, self._forget_now)
+
+        self._start(self._ask_gen(RequestKind.COMMAND, Transactions.forget.encode(batch)), done)
+
+    def _ask_gen(self, kind: RequestKind, body: bytes) -> OpGen[bytes]:
+        reply: bytes = yield Request(kind, body, self.clock() + self.request_timeout_ms)
+        return reply
+
+    def finish_later(self, unfinished: Unfinished) -> None:
+        if self.is_ended or not self.process.is_up:
+            return
+        self._left.append(unfinished)
+
+        def done(_: Any) -> None:
+            self._left.remove(unfinished)
+
+        self._later(1, lambda: self._start(complete_gen(unfinished, self), done))
+
+    def _run_agent(self) -> None:
+        """Run the agent once."""
+        self._later(self.settings.agent_ms + self.stream.randint(0, 200), self._run_agent)
+        for connection in self.connections.values():
+            if connection.book.prepared:
+                self._search(connection)
+                self._end_by_hand(connection)
+        if self.ledger.journal.records(self.ledger.name):
+            self._search(self.journal)
+        self._sweep()
+        self._skip()
+        self._register()
+        if self.bank.site.is_stopped:
+            self.ledger.journal.share = 0.0
+            for work in self.service_branches.live.values():
+                if work.state is BranchState.PREPARED and not work.is_busy:
+                    self._start(self._resolve_branch_gen(work))
+        if sessions := self.service_branches.callers_to_check():
+            self._start(self.service_branches.check_callers_gen(sessions))
+        for work in self.service_branches.due():
+            self._start(self.service_branches.inquire_gen(work))
+
+    def _register(self) -> None:
+        """Register the service, again in each new session. Sometimes unregister it for a while."""
+        session = self.session
+        if self._is_registering or not session:
+            return
+        if session != self._registered:
+            body, registered = Services.register.encode(SERVICE, self.process_name), session
+        elif self._vault_stream.random() < UNREGISTER_SHARE and not self.bank.site.is_stopped:
+            body, registered = Services.unregister.encode(SERVICE), 0
+        else:
+            return
+        self._is_registering = True
+
+        def done(reply: bytes | None) -> None:
+            self._is_registering = False
+            if reply is not None:
+                self._registered = registered
+
+        self._start(self._ask_gen(RequestKind.COMMAND, body), done)
+
+    def _skip(self) -> None:
+        """Declare that decisions may have been lost, as after a restore from a backup. Then no process presumes an abort."""
+        bank = self.bank
+        if self._time is None or bank.site.is_stopped or bank.operators.random() >= bank.skip_share:
+            return
+        now_ms, at, _ = self._time
+        body = Transactions.skip.encode(now_ms + self.clock() - at)
+        self._start(self._ask_gen(RequestKind.COMMAND, body))
+
+    def _sweep(self) -> None:
+        """Sometimes look for branches that have ended but are still pending in the log."""
+        if self._is_sweeping or not self.bank.has_pending:
+            return
+        self._is_sweeping = True
+
+        def done(found: frozenset[tuple[bytes, bytes]] | None) -> None:
+            self._is_sweeping = False
+            self._swept = found if found is not None else self._swept
+
+        resources: dict[str, Resource] = {**self.connections, self.journal.name: self.journal}
+        self._start(sweep_gen(resources, self.node, self._swept, self), done)
+
+    def _search(self, resource: Connection | JournalResource) -> None:
+        if resource.name in self._searching:
+            return
+        self._searching[resource.name] = None
+
+        def done(recovered: Recovered | None) -> None:
+            del self._searching[resource.name]
+            for branch, why in recovered.in_doubt if recovered is not None else ():
+                if why.startswith("too old"):
+                    self._resolve_by_operator(resource, branch)
+
+        def search() -> OpGen[Recovered]:
+            if isinstance(resource, JournalResource):
+                yield Do(resource.deliver_outcomes)
+            return (yield from recover_gen(resource, self))
+
+        self._start(search(), done)
+
+    def _resolve_by_operator(self, resource: Connection | JournalResource, branch: Any) -> None:
+        """Resolve a branch that recovery must not decide, as an operator would do."""
+        self.bank.hit("tx_resolved_by_people")
+        decision = self.bank.decision(branch.gtid)
+        try:
+            resource.finish(branch, decision is not None and decision.is_committed)
+        except (ConnectionError, StorageFailed):
+            pass
+
+    def _resolve_branch_gen(self, work: ServiceBranch) -> OpGen[None]:
+        """Do the same for a running branch of the service."""
+        reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.state.encode(work.gtid))
+        if commands.decode_reply(reply)[0] == TxStatus.UNKNOWN:
+            self.bank.hit("tx_resolved_by_people")
+            decision = self.bank.decision(work.gtid)
+            verb = Verb.COMMIT if decision is not None and decision.is_committed else Verb.ABORT
+            call = ServiceCall(verb, work.service, work.gtid, work.key[1])
+            yield from self.service_branches.handle_gen(call, self.request_timeout_ms, self._execute)
+
+    def _end_by_hand(self, connection: Connection) -> None:
+        share = self.settings.by_hand_share
+        if share and not self.bank.site.is_stopped:
+            for part in list(connection.book.prepared.values()):
+                if self.stream.random() < share:
+                    connection.book.end_by_hand(part)
+
+    # -- the service -------------------------------------------------------------------------------------------------
+
+    @property
+    def session(self) -> int:
+        session: int = self.process._kernel.session.view.session_id
+        return session
+
+    def _called(self, inbound: InboundCall) -> None:
+        def answer_gen() -> OpGen[None]:
+            try:
+                call = decode_service_call(inbound.body)
+            except RemoteProtocolError as error:
+                self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
+                return
+            answer = yield from self.slow(
+                self.service_branches.handle_gen(call, inbound.budget_ms, self._execute, inbound.caller)
+            )
+            self.process.answer(inbound, CallStatus.OK, answer.encode())
+
+        self.process.start_operation(answer_gen())
+
+    def _execute(self, work: ServiceBranch, operation: str, payload: bytes) -> Do:
+        def run() -> bytes:
+            number, account, amount = decode(payload)
+            bank = self.bank
+            run_before = bank.runs.setdefault((work.gtid, number), self.process_name)
+            if run_before != self.process_name or number in work.notes:
+                bank.broken(
+                    "run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}"
+                )
+            work.notes[number] = True
+            if self.settings.refusals and self.stream.random() < self.settings.refusals:
+                raise ValueError("the handler refuses")
+            part: Part | None = work.notes.get(operation)
+            if part is None:
+                part = self._join(work, operation)
+                work.notes[operation] = part
+                bank.transfers[work.gtid].parts.append(part)
+            part.add(account, amount)
+            return b""
+
+        return Do(run)
+
+    def _join(self, work: ServiceBranch, operation: str) -> Part:
+        """Return the branch of this work in the service's journal, or in a database."""
+        branch: Branch
+        if operation == "ledger":
+            bqual = work.name_branch(self.journal.tag)
+            part = self.ledger.begin(work.gtid, bqual)
+            branch = JournalBranch(self.journal, work.gtid, bqual, work.deadline_ms, part)
+        else:
+            connection = self.connections[operation]
+            branch = connection.branch(work.gtid, work.name_branch(connection.tag))
+            part = branch.part
+        work.enlist(branch)
+        return part
+
+    # -- transfers ---------------------------------------------------------------------------------------------------
+
+    def draw(self, stream: RandomStream) -> Transfer:
+        """Draw the accounts and amounts of a transfer."""
+        chance = stream.random()
+        places: list[tuple[str, str, str]] = []
+        if chance < 0.1:
+            places = [("map", "", key.decode()) for key in stream.sample(MAP_KEYS, 2)]
+        elif chance < 0.2:
+            book = stream.choice(self.bank.databases)
+            places = [("book", book.name, account) for account in book.accounts]
+        else:
+            places = stream.sample(self._places(stream), stream.choice((1, 2, 2, 2, 3)))
+            if len(places) == 1 and places[0][0] == "service":
+                kind, place, account = places[0]
+                other = f"{account[:-1]}{1 - int(account[-1])}"
+                places.append((kind, place, other))
+            elif len(places) == 1:
+                places += [place for place in self._places(stream)[1:3] if place[1] != places[0][1]][:1]
+        amounts = [stream.randint(1, 9) for _ in places[1:]]
+        if len(places) == 3 and stream.random() < 0.4:
+            amounts[1] = 0  # only read
+        if len(places) == 2 and stream.random() < 0.1:
+            amounts[0] = 0
+        signed = [-sum(amounts), *amounts]
+        if stream.random() < 0.5:
+            signed = [-amount for amount in signed]
+        plan = tuple(Leg(*place, amount) for place, amount in zip(places, signed, strict=True))
+        return Transfer(plan, self.process_name)
+
+    def _places(self, stream: RandomStream) -> list[tuple[str, str, str]]:
+        bank = self.bank
+        places = [("map", "", stream.choice(MAP_KEYS).decode())]
+        places += [("book", book.name, stream.choice(list(book.accounts))) for book in bank.databases]
+        bank_processes = list(bank.bank_processes.values())
+        for bank_process in stream.sample(bank_processes, min(2, len(bank_processes))):
+            places.append(
+                ("service", bank_process.process_name, stream.choice(list(bank_process.ledger.accounts)))
+            )
+        return places
+
+    def _estimate_gen(self) -> OpGen[tuple[int, int]]:
+        """Return an estimate of transaction time, and the horizon."""
+        if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
+            at = self.clock()
+            reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.clock.encode())
+            now_ms, _, horizon_ms = commands.decode_reply(reply)
+            self._time = (now_ms, at, horizon_ms)
+        now_ms, at, horizon_ms = self._time
+        return now_ms + self.clock() - at, horizon_ms
+
+    def _begin_gen(self, timeout_ms: int) -> OpGen[TransactionRecord]:
+        now_ms, horizon_ms = yield from self._estimate_gen()
+        if not self.session:
+            raise NoQuorum("this process has no session")
+        gtid = self._minter.mint(max(now_ms, horizon_ms), self.session)
+        return TransactionRecord(
+            gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms
+        )
+
+    def state_only_gen(self, change: StateChange) -> OpGen[None]:
+        tx = yield from self._begin_gen(3000)
+        tx.change = change
+        yield from commit_gen(tx, self.context)
+
+    def transfer_gen(self, transfer: Transfer, task: Task) -> OpGen[None]:
+        """
+        Run a transfer.
+
+        Raises:
+            CoordError: As for `commit_gen`, or the transfer was given up earlier.
+        """
+        try:
+            yield from self._transfer_gen(transfer)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            self._release(transfer)
+            raise
+        self._release(transfer)
+
+    def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
+        """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
+        stream = self._vault_stream
+        name = stream.choice(VAULT_NAMES)
+        grant = transfer.grant = yield from acquire_gen(self.process, name.decode(), VAULT_SECONDS)
+        buffer.put(VAULTS, name, encode(grant.token), (name, grant.token))
+        if stream.random() < 0.15:
+            # Continue without noticing that the lock has another holder.
+            self._release(transfer)
+            yield Pause(stream.randint(1, 400) / 1000)
+
+    def _release(self, transfer: Transfer) -> None:
+        if transfer.grant is not None:
+            transfer.grant.abandon()
+
+    def _transfer_gen(self, transfer: Transfer) -> OpGen[None]:
+        tx = yield from self._begin_gen(self.stream.choice(self.settings.timeouts_ms))
+        transfer.gtid = tx.gtid
+        self.bank.transfers[tx.gtid] = self.transfers[tx.gtid] = transfer
+        try:
+            try:
+                yield from self._work_gen(tx, transfer)
+            except CoordError as error:
+                yield from self.slow(abort_gen(tx, self.context))
+                if isinstance(error, TransactionAborted):
+                    raise
+                raise TransactionAborted(f"given up: {error}", reason="given-up", gtid=tx.gtid) from error
+            except BaseException:
+                self.finish_later(Unfinished(tx.gtid, False, tuple(tx.participants)))
+                raise
+            yield from self.slow(commit_gen(tx, self.context))
+        finally:
+            if self.process.is_up:  # otherwise the end of the process handles it
+                self.transfers.pop(tx.gtid, None)
+
+    def _work_gen(self, tx: TransactionRecord, transfer: Transfer) -> OpGen[None]:
+        buffer = WriteBuffer(self.process, is_read_only=False)
+        if self._vault_stream.random() < self.bank.vault_share:
+            yield from self._take_vault_gen(transfer, buffer)
+        for number, leg in enumerate(transfer.plan):
+            if leg.kind == "map":
+                yield from self._change_map_gen(transfer, leg, buffer)
+            elif leg.kind == "service":
+                yield from self._call_gen(tx, leg, number)
+            else:
+                self._change_book(tx, transfer, leg)
+        tx.change = buffer.change(has_branches=bool(tx.participants))
+        think_ms = self.stream.choice((0, 0, 5, 100))
+        if think_ms:
+            yield Pause(think_ms / 1000)
+        if self.stream.random() < 0.05:
+            raise TransactionAborted("the caller rolled back", reason="rollback", gtid=tx.gtid)
+
+    def _change_map_gen(self, transfer: Transfer, leg: Leg, buffer: WriteBuffer) -> OpGen[None]:
+        key = leg.account.encode()
+        value = yield from buffer.get_gen(MAP, key)
+        balance, touched = (BALANCE, 0) if value is None else decode(value)
+        if balance + leg.amount < 0:
+            raise TransactionAborted("not enough money", reason="rollback", gtid=transfer.gtid)
+        if leg.amount:
+            buffer.put(MAP, key, encode([balance + leg.amount, touched + 1]))
+            transfer.keys += (key,)
+
+    def _change_book(self, tx: TransactionRecord, transfer: Transfer, leg: Leg) -> None:
+        connection = self.connections[leg.place]
+        part = next((part for part in transfer.parts if part.book is connection.book), None)
+        if part is None:
+            branch = connection.branch(tx.gtid, tx.name_branch(connection.tag))
+            tx.enlist(branch)
+            transfer.parts.append(part := branch.part)
+        part.add(leg.account, leg.amount)
+
+    def _call_gen(self, tx: TransactionRecord, leg: Leg, number: int) -> OpGen[None]:
+        participant = next(
+            (p for p in tx.participants if isinstance(p, _Participant) and p.node == leg.place), None
+        )
+        if participant is None:
+            target = yield from self._session_of_gen(leg.place)
+            participant = _Participant(leg.place, "ledger", target, tx.gtid, number, tx.deadline_ms)
+            tx.participants.append(participant)
+        operation = "ledger"
+        payload = encode((number, leg.account, leg.amount))
+        step = participant.call(operation, payload, tx.expires_ms)
+        for _ in range(CALLS_MAX):
+            try:
+                answer = decode_service_reply((yield step))
+            except (CallLost, CallTimeout):
+                self.bank.hit("tx_call_repeated")
+            else:
+                if answer.status == Status.RETURNED:
+                    return
+                if answer.status == Status.RAISED and self.stream.random() < 0.5:
+                    self.bank.hit("tx_error_swallowed")
+                    return
+                if answer.status != Status.BUSY:
+                    break
+            yield Pause(0.02)
+            step = participant.call_again(operation, payload, tx.expires_ms)
+        raise TransactionAborted("a service could not be called", reason="call", gtid=tx.gtid)
+
+    def _session_of_gen(self, place: str) -> OpGen[int]:
+        """Return the session of the replica on this machine."""
+        reply = yield from self._ask_gen(RequestKind.QUERY, Services.listing.encode(SERVICE))
+        rows, _ = commands.decode_reply(reply)
+        sessions = [session for _, session, _, instance, _ in rows if instance == place]
+        if not sessions:
+            raise ServiceUnreachable("no process hosts it", target=0)
+        if len(sessions) > 1:
+            self.bank.hit("tx_replica_in_two_sessions")
+        target: int = sessions[-1]
+        return target
+
+
+class _Participant(RemoteParticipant):
+    def __init__(self, node: str, service: str, *args: Any) -> None:
+        super().__init__(service, *args)
+        self.node = node

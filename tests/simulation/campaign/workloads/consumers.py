@@ -1,0 +1,185 @@
+"""A consumer group for the events of `event_streams`. Workers come and go, and some events fail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import pairwise
+from typing import Final
+
+from coordlib.api.consumers import consumer_groups as consumers
+from coordlib.api.consumers.consumer_groups import ALL, Claim, partition_of
+from coordlib.api.consumers.handlers import Handlers
+from coordlib.api.streams.stream import Event
+from coordlib.errors import RevisionCompacted
+from coordlib.operations.request import OpGen, Pause
+from coordlib.testing.simulation.choices import RandomStream
+from tests.simulation.campaign.workloads.site import Site, Task, Worker
+
+__all__ = ["Consumers"]
+
+ROUNDS: Final = (1, 3, 8)
+LAST_ROUNDS_MAX: Final = 1000
+
+
+class _Handlers(Handlers):
+    """One handler, which is an operation."""
+
+    def __init__(self, type: str, call: Callable[[Event], OpGen[None]]) -> None:
+        super().__init__({type: id})
+        self._call = call
+
+    def call_gen(self, event: Event) -> OpGen[None]:
+        return self._call(event)
+
+
+class _ConsumerGroup(consumers._GroupBase):
+    def __init__(self, worker: Worker, type: str, after: int, call: Callable[[Event], OpGen[None]]) -> None:
+        super().__init__(worker.process, "mails", {type: id}, after=after, attempts=2)
+        self._spec = self._spec._replace(handlers=_Handlers(type, call))
+
+
+class _Evicted(consumers.GroupWorker):
+    """Loses its presence before its first acknowledgement, as if its session had ended unnoticed."""
+
+    _was_evicted = False
+
+    def _work_gen(self, mine: list[str]) -> OpGen[None]:
+        yield from super()._work_gen(mine)
+        if mine and not self._was_evicted:
+            self._was_evicted = True
+            yield from self._group.claims.write_gen({self._name: None})
+
+
+class Consumers:
+    """
+    Checked: no event is handled or acknowledged before the earlier ones of its partition are handled or parked. Only a present
+    worker writes, and takes no partition from another one. Positions never go back. In the end the group has all events.
+
+    Args:
+        known: Returns position and stream of the events of this type that anybody has seen, and nobody will delete.
+    """
+
+    def __init__(self, site: Site, type: str, known: Callable[[], Iterable[tuple[int, str]]]) -> None:
+        self._site = site
+        self._type = type
+        self._known = known
+        self._after = (
+            1  # the events up to here are skipped. After 0, the group would not notice dropped events
+        )
+        self._workers = 0
+        self._busy: dict[Worker, None] = {}
+        self._last: consumers.GroupWorker | None = None
+        self._skipped: list[int] = []
+        self._failed: set[int] = set()
+        self._handled: set[int] = set()
+
+    def _group(self, worker: Worker) -> _ConsumerGroup:
+        return _ConsumerGroup(worker, self._type, self._after, lambda event: self._handle_gen(worker, event))
+
+    def _worker(self, worker: Worker) -> consumers.GroupWorker:
+        self._workers += 1
+        kind, group = _Evicted if self._workers % 3 == 1 else consumers.GroupWorker, self._group(worker)
+        return kind(group._spec, str(self._workers), group._warn)
+
+    def begin(self, worker: Worker, stream: RandomStream) -> None:
+        """Be a worker for some rounds, or replay a parked event."""
+        if worker not in self._busy:
+            self._busy[worker] = None
+            is_replay = stream.random() < 0.2
+            operation = (
+                self._replay_gen(worker) if is_replay else self._work_gen(worker, stream.choice(ROUNDS))
+            )
+            self._site.begin(
+                worker, "event_streams", "replay" if is_replay else "consume", operation, self._ended
+            )
+
+    def _ended(self, task: Task) -> None:
+        del self._busy[task.worker]
+        if isinstance(task.error, RevisionCompacted):
+            self._after = max(self._after, task.error.oldest - 1)
+
+    def _work_gen(self, worker: Worker, rounds: int) -> OpGen[None]:
+        own = self._worker(worker)
+        try:
+            for _ in range(rounds):
+                if not self._site.is_stopped:
+                    yield from own.round_gen()
+        except GeneratorExit:
+            raise  # the process has ended
+        except BaseException:
+            yield from own.leave_gen()
+            raise
+        yield from own.leave_gen()
+
+    def _replay_gen(self, worker: Worker) -> OpGen[None]:
+        group = _ConsumerGroup(worker, self._type, 0, self._succeed_gen)
+        known = dict(self._known())  # a deleted event cannot be replayed
+        for parked in [each for each in (yield from group._parked_gen()) if each.position in known][-1:]:
+            yield from group._replay_gen(parked.position)
+            self._site.marks.hit("consumer_replayed")
+
+    def _handle_gen(self, worker: Worker, event: Event) -> OpGen[None]:
+        position = event.position
+        self._check_done(worker, partition_of(event.stream), position - 1)
+        if position % 17 == 0 or (position % 7 == 0 and position not in self._failed):
+            self._failed.add(position)
+            raise ValueError("the mail server is down")
+        yield from self._succeed_gen(event)
+
+    def _succeed_gen(self, event: Event) -> OpGen[None]:
+        if event.position % 5 == 0 and not self._site.is_stopped:
+            yield Pause(0.3)
+        if event.position in self._handled:
+            self._site.marks.hit("consumer_repeated")
+        self._handled.add(event.position)
+
+    def _check_done(self, worker: Worker, partition: str, up_to: int) -> None:
+        """Note the events up to a position that are neither handled nor parked. A worker would catch an exception."""
+        contents, parked = self._site.contents, self._group(worker)._spec.parked
+        self._skipped += [
+            position
+            for position, stream in self._known()
+            if self._after < position <= up_to
+            and position not in self._handled
+            and partition_of(stream) == partition
+            and contents.value(*parked.place(str(position))) is None
+        ]
+
+    def finish_gen(self, worker: Worker, first: int, newest: int) -> OpGen[None]:
+        """Let one worker handle the rest of the events that are kept, and check everything."""
+        if not self._workers:
+            return
+        self._after = max(self._after, first - 1)
+        group = self._group(worker)
+        for _ in range(LAST_ROUNDS_MAX):
+            if (yield from group._position_gen()) >= newest:
+                break
+            self._last = self._last or self._worker(worker)
+            yield from self._last.round_gen()
+        else:
+            self._site.broken("consumers", f"the group does not reach position {newest}")
+        if self._last:
+            yield from self._last.leave_gen()
+        for partition in ALL:
+            self._check_done(worker, partition, newest)
+            self._check_claims(group, partition)
+        if self._skipped:
+            self._site.broken(
+                "consumers", f"the group went on without the events at {sorted(set(self._skipped))}"
+            )
+
+    def _check_claims(self, group: _ConsumerGroup, partition: str) -> None:
+        site, contents, place = self._site, self._site.contents, group._spec.claims.place
+        for (_, old), (revision, new) in pairwise(contents.changes_of(place(partition))):
+            before, after = Claim.of(old), Claim.of(new)
+            present = {
+                owner
+                for owner in (before.owner, after.owner)
+                if contents.first_revision({place(owner): None}, revision) != revision
+            }
+            if after.position < before.position or present != {after.owner or before.owner}:
+                site.broken(
+                    "consumers", f"entry {revision} makes {after} of {before}; present: {sorted(present)}"
+                )
+            if not after.owner:
+                site.marks.hit("consumer_gave_up_partition")

@@ -1,0 +1,89 @@
+"""Keys that only one operation inserts. An acknowledged key stays for ever."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from coordlib.errors import KeyExists
+from coordlib.operations.request import OpGen
+from coordlib.testing.simulation.choices import RandomStream
+from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+
+__all__ = ["Inserts"]
+
+MAP: Final = "inserts"
+
+
+class Inserts(Service):
+    """Insert new keys. Sometimes repeat an insert, which must be refused, or read a key."""
+
+    name = "inserts"
+    weight = 2.0
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self._acknowledged: list[int] = []
+        self._tried: list[int] = []
+        self._final: dict[Any, Any] = {}
+
+    def begin(self, worker: Worker) -> None:
+        stream = worker.stream(self.site, self.name)
+        chance = stream.random()
+        if self._acknowledged and chance < 0.1:
+            self._insert_again(worker, stream)
+        elif self._acknowledged and chance < 0.2:
+            self._read(worker, stream)
+        else:
+            self._insert(worker, stream)
+
+    def _insert(self, worker: Worker, stream: RandomStream) -> None:
+        site = self.site
+        value = site.new_value("", f"an insert by {worker.name}")
+        site.writes[value].key = key = f"u{value}"
+        self._tried.append(value)
+
+        def ended(task: Task) -> None:
+            if isinstance(task.error, KeyExists):
+                site.broken(
+                    "inserts",
+                    f"{task}: no other operation inserts this key, so the insert was executed twice",
+                )
+            site.wrote(value, task.outcome, task)
+            if task.outcome is Outcome.DONE:
+                self._acknowledged.append(value)
+
+        operation = site.map(MAP, worker, stream)._insert_gen(key, value, None)
+        site.begin(worker, self.name, f"insert of {key}", operation, ended)
+
+    def _insert_again(self, worker: Worker, stream: RandomStream) -> None:
+        value = stream.choice(self._acknowledged)
+
+        def ended(task: Task) -> None:
+            if task.outcome is Outcome.DONE:
+                self.site.broken("inserts", f"{task}, but it existed: the acknowledged insert was lost")
+
+        operation = self.site.map(MAP, worker, stream)._insert_gen(f"u{value}", -value, None)
+        self.site.begin(worker, self.name, f"second insert of u{value}", operation, ended)
+
+    def _read(self, worker: Worker, stream: RandomStream) -> None:
+        value = stream.choice(self._acknowledged)
+
+        def ended(task: Task) -> None:
+            if task.outcome is Outcome.DONE and not task.result and self.site.are_reads_current:
+                self.site.broken("inserts", f"{task}, but its insert was acknowledged")
+
+        operation = self.site.map(MAP, worker, stream)._contains_gen(f"u{value}")
+        self.site.begin(worker, self.name, f"contains u{value}", operation, ended)
+
+    def read_back(self, worker: Worker, client: str) -> OpGen[None]:
+        self._final = dict((yield from self.site.map(MAP, worker)._items_gen()))
+
+    def judge(self) -> None:
+        site = self.site
+        for key, value in self._final.items():
+            site.saw(value, key, "the final read")
+        for value in self._acknowledged:
+            if f"u{value}" not in self._final:
+                site.broken(
+                    "inserts", f"the acknowledged insert of u{value} by {site.writes[value].who} was lost"
+                )

@@ -1,0 +1,438 @@
+"""The setting of the failure tests: members, databases, a service, and processes that can be killed.
+
+Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must be
+in all of its places or in none. `await_end` waits for that, at most as long as docs/internals/transaction-protocol.md says,
+and then checks all transfers so far.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import psycopg
+import pymysql
+
+import coordlib
+from coordlib.api.base import ask_gen
+from coordlib.api.transactions import agent
+from coordlib.config.model import Timing
+from coordlib.databases import PostgreSQL
+from coordlib.databases.mariadb import resource as mariadb
+from coordlib.databases.mariadb.resource import MariaDB
+from coordlib.machine.transactions import Transactions
+from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.txn import recovery, service_branches
+from coordlib.wire.messages import RequestKind
+from tests.support.remote_members import Fleet, Links
+
+__all__ = ["EVERYWHERE", "NOWHERE", "TIMEOUT_SECONDS", "Bounds", "Process", "Stage"]
+
+ROOT: Final = Path(__file__).resolve().parents[3]
+SESSION_TTL_SECONDS: Final = 4.0
+TIMEOUT_SECONDS: Final = 4.0
+"""Of a transaction whose timeout a test waits for. It and the session must outlast a pause of the machine of 2 s."""
+
+SEARCH_EVERY_MS: Final = 500
+"""More often than by default, in all processes here: these tests mostly wait for searches."""
+
+EVERYWHERE: Final = ["first", "second", "vault", "map"]
+NOWHERE: Final[list[str]] = []
+PLACES: Final = ("first", "second", "third", "vault", "map")
+
+
+class Bounds:
+    """
+    The longest times that branches stay prepared, in seconds, as in docs/internals/transaction-protocol.md.
+
+    Attributes:
+        answer: For any request. One log entry takes milliseconds, but a slow machine may need up to `request_timeout`.
+        decided: After the decision, if the initiator has died.
+        undecided: If the initiator has died before the decision.
+        told: If a living process could not reach a participant at first.
+    """
+
+    answer = Timing().request_timeout_ms / 1000
+    look = agent.POLL_SECONDS
+    search = SEARCH_EVERY_MS / 1000 + look
+    ask = service_branches.ASK_EVERY_MS_MAX / 1000 + look
+    detached = mariadb._DETACHED_S + search  # MariaDB: one more search
+    decided = max(ask, search + detached) + answer
+    undecided = SESSION_TTL_SECONDS + decided
+    told = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
+
+
+class Process:
+    """A process that runs `tests.support.crash_points.application`."""
+
+    def __init__(self, role: str, settings: dict[str, Any]) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "tests.support.crash_points.application", role],
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self._is_open = False
+        self.tell(settings)
+
+    def tell(self, message: dict[str, Any]) -> None:
+        assert self._process.stdin is not None
+        self._process.stdin.write(json.dumps(message) + "\n")
+        self._process.stdin.flush()
+
+    def go_on(self) -> None:
+        """Let it go on from the point where it waits."""
+        self.tell({})
+
+    def said(self) -> str:
+        """Return its next line, or "" when it has ended."""
+        assert self._process.stdout is not None
+        return self._process.stdout.readline().strip()
+
+    def ready(self) -> Process:
+        if not self._is_open:
+            assert self.said() == "open"
+            self._is_open = True
+        return self
+
+    def signal(self, number: signal.Signals) -> None:
+        os.kill(self._process.pid, number)
+
+    def died(self) -> None:
+        """Wait until it has been killed, by itself or by `kill`."""
+        assert self.said() == ""
+        assert self._process.wait() == -signal.SIGKILL
+
+    def kill(self) -> None:
+        self._process.kill()
+        self.died()
+
+    @property
+    def has_ended(self) -> bool:
+        return self._process.poll() is not None
+
+    def end(self) -> None:
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        with contextlib.suppress(BrokenPipeError):
+            self._process.stdin.close()
+        self._process.wait()
+        self._process.stdout.close()
+
+
+_numbers = itertools.count(1)
+
+
+class _PostgreSQLPlace:
+    def __init__(self, server: PostgreSQLServer, name: str) -> None:
+        self.server = server
+        self._name = name
+        with psycopg.connect(server.dsn(), autocommit=True) as connection:
+            connection.execute(f'CREATE DATABASE "{name}"')
+        self.execute("CREATE TABLE transfers (number text PRIMARY KEY, amount bigint NOT NULL)")
+
+    def execute(self, sql: str) -> list[Any]:
+        with psycopg.connect(self.where(), autocommit=True) as connection:
+            cursor = connection.execute(sql)
+            return cursor.fetchall() if cursor.description else []
+
+    def where(self, through: str = "") -> str:
+        """Return the arguments that connect to the database, perhaps through another socket."""
+        dsn = self.server.dsn(self._name)
+        return dsn.replace(str(self.server.directory), os.path.dirname(through)) if through else dsn
+
+    def rows(self) -> dict[str, int]:
+        return dict(self.execute("SELECT number, amount FROM transfers"))
+
+    def prepared(self) -> list[str]:
+        sql = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"
+        return [gid for (gid,) in self.execute(sql)]
+
+    def end_by_hand(self, verb: str) -> None:
+        """COMMIT or ROLLBACK all prepared transactions, as an administrator."""
+        for gid in self.prepared():
+            self.execute(f"{verb} PREPARED '{gid}'")
+
+    def resource(self, name: str) -> Any:
+        return PostgreSQL(name, self.where(), is_durable=False)
+
+
+class _MariaDBPlace:
+    def __init__(self, server: MariaDBServer, name: str) -> None:
+        self.server = server
+        self._name = name.replace("-", "_")
+        with pymysql.connect(**server.options()) as connection, connection.cursor() as cursor:
+            cursor.execute(f"CREATE DATABASE {self._name}")
+        self.execute("CREATE TABLE transfers (number VARCHAR(40) PRIMARY KEY, amount BIGINT NOT NULL)")
+
+    def execute(self, sql: str) -> Any:
+        with self.connect(autocommit=True) as connection, connection.cursor() as cursor:
+            cursor.execute(sql)
+            return cursor.fetchall()
+
+    def connect(self, **parameters: Any) -> Any:
+        """Connect with our own socket, as the driver does not close its socket after a refused attempt."""
+        connection = pymysql.connect(**self.where(), **parameters, defer_connect=True)
+        unix = socket.socket(socket.AF_UNIX)
+        try:
+            unix.connect(str(self.server.socket))
+            connection.connect(unix)
+        except OSError as error:
+            unix.close()
+            raise pymysql.OperationalError(2003, str(error)) from error
+        except BaseException:
+            unix.close()
+            raise
+        return connection
+
+    def where(self, through: str = "") -> dict[str, Any]:
+        return self.server.options(self._name)
+
+    def rows(self) -> dict[str, int]:
+        return dict(self.execute("SELECT number, amount FROM transfers"))
+
+    def prepared(self) -> list[str]:
+        found = []
+        for format_id, gtrid_size, _, data in self.execute("XA RECOVER"):
+            raw = data if isinstance(data, bytes) else data.encode("latin-1")
+            found.append(f"X'{raw[:gtrid_size].hex()}',X'{raw[gtrid_size:].hex()}',{format_id}")
+        return found
+
+    def resource(self, name: str) -> Any:
+        return MariaDB(name, is_durable=False, connect=self.connect)
+
+
+class Stage:
+    """
+    The members, the databases, and the processes of a test. This process has the databases registered.
+
+    Args:
+        mariadb: The server of the third database. Only transfers that name it use it.
+        links: Proxies between the processes and the databases. Without them, connections are direct.
+        program: The module of the members' applications. A member then runs on a thread there, so that it can be patched.
+    """
+
+    def __init__(
+        self,
+        server: PostgreSQLServer,
+        directory: Path,
+        name: str,
+        *,
+        mariadb: MariaDBServer | None = None,
+        links: Links | None = None,
+        program: str = "",
+    ) -> None:
+        self.directory = directory
+        self.links = links
+        # Two test workers may build the stage of the same module on the same servers.
+        name = f"{name}-{next(_numbers)}"
+        self.databases: dict[str, Any] = {
+            place: _PostgreSQLPlace(server, f"{name}-{place}") for place in ("first", "second")
+        }
+        if mariadb is not None:
+            self.databases["third"] = _MariaDBPlace(mariadb, f"{name}-third")
+        self._idle: list[Process] = []
+        self._processes: list[Process] = []
+        self._host: Process | None = None
+        self._ended: dict[str, list[str]] = {}
+        patched: dict[str, Any] = {"program": program, "isolation": "thread"} if program else {}
+        self.fleet = Fleet(str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, links=links, **patched)
+        self.cluster = self.client()
+        self.resources: dict[str, Any] = {}
+
+    def __enter__(self) -> Stage:
+        self.fleet.__enter__()
+        try:
+            self._idle.append(self._start("initiator"))
+            self._host = self._start("host")
+            self.cluster.start()
+            for name, place in self.databases.items():
+                self.resources[name] = self.cluster.resource(place.resource(name))
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.links is not None:
+            self.links.heal()  # otherwise processes that wait for a cut connection would not end
+        self.cluster.close(timeout=1)
+        for resource in self.resources.values():
+            resource.close()
+        for process in self._processes:
+            process.end()
+        self.fleet.close()
+
+    # -- processes
+
+    def _start(self, role: str) -> Process:
+        links = self.links
+        endpoints = self.fleet.endpoints if links is None else links.endpoints(role)
+        settings = {
+            "endpoints": list(endpoints.values()),
+            "secret": self.fleet.secret,
+            "session_ttl": SESSION_TTL_SECONDS,
+            "search_every_ms": SEARCH_EVERY_MS,
+            "databases": {
+                name: place.where("" if links is None else links.socket(role, name))
+                for name, place in self.databases.items()
+            },
+            "directory": str(self.directory / "vault"),
+        }
+        process = Process(role, settings)
+        self._processes.append(process)
+        return process
+
+    def host(self, crash: str = "") -> Process:
+        """Return the service's process, restarted if it had died. It will die at the point `crash`."""
+        if self._host is None or self._host.has_ended:
+            self._host = self._start("host")
+        self._host.ready()
+        if crash:
+            self._host.tell({"crash": crash})
+            assert self._host.said() == "armed"
+        return self._host
+
+    def transfer(
+        self,
+        number: str,
+        places: list[str] = EVERYWHERE,
+        *,
+        crash: str = "",
+        pause: str = "",
+        does: str = "",
+        timeout: float = 30.0,
+    ) -> Process:
+        """Return an initiator that makes this transfer. Its next line is the outcome, or "waiting"."""
+        if "vault" in places:
+            self.host()
+        process = self._idle.pop() if self._idle else self._start("initiator")
+        process.ready()
+        process.tell(
+            {
+                "number": number,
+                "places": places,
+                "crash": crash,
+                "pause": pause,
+                "does": does,
+                "timeout": timeout,
+            }
+        )
+        if crash:
+            self._idle.append(self._start("initiator"))  # starts while the other one dies
+        return process
+
+    def all_ready(self) -> None:
+        """Wait until all processes have started, before something is killed."""
+        self.host()
+        for process in self._idle:
+            process.ready()
+
+    def rest(self, process: Process) -> None:
+        """Keep an initiator for the next transfer."""
+        self._idle.append(process)
+
+    # -- state
+
+    def books(self) -> dict[str, dict[str, int]]:
+        """Return the amount of each transfer in each place."""
+        found = {name: place.rows() for name, place in self.databases.items()}
+        path = self.directory / "vault" / "vault"
+        lines = path.read_text().splitlines() if path.exists() else []
+        found["vault"] = {line.split()[0]: int(line.split()[1]) for line in lines}
+        assert len(found["vault"]) == len(lines), "a transfer is in the vault twice"
+        found["map"] = dict(self.cluster.map("transfers").items())
+        return found
+
+    def found(self, number: str) -> list[str]:
+        """Return the places that have the transfer."""
+        return self._found(self.books(), number)
+
+    def _found(self, books: dict[str, dict[str, int]], number: str) -> list[str]:
+        return [place for place in PLACES if number in books.get(place, {})]
+
+    def prepared(self) -> list[str]:
+        """Return the names of all prepared transactions."""
+        return [gid for place in self.databases.values() for gid in place.prepared()]
+
+    def pending(self) -> list[Any]:
+        """Return committed transactions with unfinished branches."""
+        node, body = self.cluster._node, Transactions.listing.encode(None, 100, True)
+        return list(node.run(ask_gen(node, RequestKind.QUERY, body))[0])
+
+    def date_ms(self) -> int:
+        """The date that a write gets."""
+        dates = self.cluster.map("dates")
+        dates["now"] = 0
+        (version,) = dates.history("now", limit=1)
+        assert version.time is not None
+        return round(version.time.timestamp() * 1000)
+
+    def client(self) -> coordlib.Cluster:
+        """Return a new client."""
+        endpoints = list(self.fleet.endpoints.values())
+        return coordlib.connect(endpoints, cluster="bench", secret=self.fleet.secret)
+
+    # -- waiting
+
+    def until(self, condition: Callable[[], object], within: float) -> None:
+        for _ in self._attempts(within, condition):
+            if condition():
+                return
+
+    def _attempts(self, within: float, state: Callable[[], object]) -> Iterator[None]:
+        deadline = time.monotonic() + within
+        while True:
+            yield
+            assert time.monotonic() < deadline, f"after {within:.1f} s: {state()}"
+            time.sleep(0.05)  # other processes recover meanwhile
+
+    def await_end(self, number: str, places: list[str], within: float) -> None:
+        """
+        Wait until nothing is in doubt and the transfer is in exactly these places. Then check all transfers.
+
+        The transfer must never be seen in another place.
+        """
+        self.await_ends({number: places}, within)
+
+    def await_ends(self, wanted: dict[str, list[str]], within: float) -> None:
+        """See `await_end`, for several transfers."""
+        last: list[Any] = [wanted]
+        for _ in self._attempts(within, lambda: last):
+            books = self.books()
+            found = {number: self._found(books, number) for number in wanted}
+            for number, places in wanted.items():
+                assert set(found[number]) <= set(places), (
+                    f"{number} is half done, or has ended against the decision: {found}"
+                )
+            left = [*self.prepared(), *self.pending()]
+            if found == wanted and not left:
+                break
+            last[1:] = found, left
+        self._ended |= wanted
+        self.check_books()
+
+    def check_books(self) -> None:
+        """Each ended transfer is still in exactly its places, and the sum is 0."""
+        books = self.books()
+        for number, places in self._ended.items():
+            changes = {place: rows[number] for place, rows in books.items() if number in rows}
+            assert sorted(changes) == sorted(places), f"{number} was in {places}, and is in {changes}"
+        total = sum(
+            change
+            for rows in books.values()
+            for number, change in rows.items()
+            if number in self._ended and not number.startswith("broken")
+        )
+        assert total == 0

@@ -1,0 +1,76 @@
+"""A member of the cluster that dies at a named point of a decision while it leads, or whose clock jumps.
+
+This is `tests.support.remote_members.Requests` with two more requests: `arm` sets the point at which it dies, `jump` moves its wall clock.
+When it dies, it prints the state of its log to standard error.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from typing import Any
+
+from coordlib import cbor
+from coordlib.machine import commands
+from coordlib.machine.effects import Applied
+from coordlib.machine.transactions import Transactions
+from coordlib.node.effects import Asker
+from coordlib.node.loop import BaseDriver, wall_ms
+from coordlib.node.member.requests import RequestService
+from coordlib.raft.messages import Entry
+from coordlib.wire.messages import WireRequest
+from tests.support.remote_members import Requests
+
+__all__: list[str] = []
+
+
+def _is_decision(operation: bytes) -> bool:
+    number, *arguments = cbor.decode(operation)
+    return number == Transactions.decide.number and bool(arguments[0])
+
+
+def _die(service: RequestService, moment: str, index: int) -> None:
+    sys.stderr.write(f"died: decision {moment}, entry {index}, applied {service._machine.applied_index}\n")
+    sys.stderr.flush()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _dies_when_proposed() -> None:
+    """Die after the decision is appended, before it is sent to another member."""
+    original = RequestService._command
+
+    def command(self: RequestService, source: Asker, request: WireRequest, now: int) -> None:
+        original(self, source, request, now)
+        if _is_decision(request.body):
+            _die(self, "proposed", self._log.last_index)
+
+    RequestService._command = command  # type: ignore[method-assign]
+
+
+def _dies_when_committed() -> None:
+    """Die after the decision is committed and applied, before the reply is sent."""
+    original = RequestService.applied
+
+    def applied(self: RequestService, entry: Entry, applied: Applied, now: int) -> None:
+        if entry.index in self._proposed and _is_decision(commands.unpack_entry(entry.data)[4]):
+            _die(self, "committed", entry.index)
+        original(self, entry, applied, now)
+
+    RequestService.applied = applied  # type: ignore[method-assign]
+
+
+class _Failing(Requests):
+    def arm(self, request: dict[str, Any]) -> dict[str, Any]:
+        {"proposed": _dies_when_proposed, "committed": _dies_when_committed}[request["moment"]]()
+        return {}
+
+    def jump(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Set the wall clock to the real time plus `ms`."""
+        BaseDriver.wall_clock = staticmethod(lambda: wall_ms() + request["ms"])
+        return {}
+
+
+if __name__ == "__main__":
+    _Failing(json.loads(sys.stdin.readline())).serve()

@@ -1,0 +1,248 @@
+"""A PostgreSQL or MariaDB database for one test. The fixtures `postgres`, `maria` and `db` make them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from functools import cached_property
+from typing import Any, Generic, TypeVar
+
+import psycopg
+import pymysql
+import pytest
+
+import coordlib
+from coordlib.databases.mariadb.resource import MariaDB
+from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+from coordlib.databases.postgresql.resource import AsyncPostgreSQLBranch, PostgreSQL
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.txn.branches import Resource, ResourceBusy
+from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
+from tests.support.programs import until
+
+T = TypeVar("T")
+R = TypeVar("R", PostgreSQL, MariaDB)
+S = TypeVar("S", bound=Resource)
+
+CLUSTER = cluster_tag(b"shop")
+INSERT = "INSERT INTO item VALUES (%s)"
+
+_minter = GtidMinter()  # shared: the servers keep names of all tests
+
+
+def new_gtid() -> bytes:
+    return _minter.mint(1_800_000_000_000, 77)
+
+
+def names(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes, Callable[[], float]]:
+    """The gtid, the bqual and the timeout of a new branch, as an initiator gives them to a resource."""
+    return new_gtid(), BranchName(resource.tag, node_tag("n1"), 1).pack(), lambda: seconds
+
+
+def opened(resource: R) -> R:
+    resource.open(CLUSTER)
+    return resource
+
+
+def sql(connection: Any, text: str, *parameters: object) -> list[Any]:
+    with connection.cursor() as cursor:
+        cursor.execute(text, parameters or None)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+def when_free(work: Callable[[], T]) -> T:
+    """Repeat a call while the server still works on the branch, or has not noticed the end of its connection."""
+    results: list[T] = []
+
+    def attempt() -> list[T]:
+        with suppress(ResourceBusy):
+            results.append(work())
+        return results
+
+    until(attempt)
+    return results[0]
+
+
+class Database(Generic[R]):
+    """
+    Its table `item` is empty at the start. At the end, its resources are closed, and nothing may be prepared.
+
+    Attributes:
+        look: An observer's connection.
+        url: For SQLAlchemy.
+        stack: Is closed at the end.
+    """
+
+    server: DatabaseServer
+    url: str
+
+    def __init__(self) -> None:
+        self.stack = ExitStack()
+        self.look = self.connect(autocommit=True)
+        sql(self.look, "CREATE TABLE IF NOT EXISTS item (name VARCHAR(99) PRIMARY KEY)")
+        sql(self.look, "DELETE FROM item")
+
+    def close(self) -> None:
+        self.stack.close()
+        with self.look:
+            left = self.prepared()
+            self.end_by_hand("ROLLBACK")
+        assert left == []
+
+    def open(self, name: str = "orders", cluster: bytes = CLUSTER, **options: Any) -> R:
+        """Another resource for this database, without a running cluster."""
+        resource: R = self.stack.enter_context(closing(self.make(name, **options)))
+        resource.open(cluster)
+        return resource
+
+    @cached_property
+    def resource(self) -> R:
+        return self.open()
+
+    def register(self, cluster: coordlib.Cluster, resource: S) -> S:
+        """Give a resource to a cluster. The cluster is closed first: its recovery would connect again."""
+        self.stack.callback(resource.close)  # type: ignore[attr-defined]
+        self.stack.callback(cluster.close)
+        return cluster.resource(resource)
+
+    def begin(self, resource: Any = None) -> Any:
+        resource = resource or self.resource
+        return resource.begin(*names(resource))
+
+    def written(self, name: str = "a", resource: Any = None) -> Any:
+        """A branch that has inserted a row."""
+        branch = self.begin(resource)
+        sql(branch.connection, INSERT, name)
+        return branch
+
+    def enlist(self, connection: Any) -> Any:
+        return self.resource.enlist(connection, *names(self.resource))
+
+    def rows(self) -> list[str]:
+        return [name for (name,) in sql(self.look, "SELECT name FROM item ORDER BY name")]
+
+    def restart(self) -> None:
+        """Kill the server, and start it again."""
+        self.look.close()
+        self.server.restart()
+        self.look = self.connect(autocommit=True)
+
+    # -- The servers differ in these.
+
+    def connect(self, **options: Any) -> Any:
+        """A connection of the application."""
+        raise NotImplementedError
+
+    def make(self, name: str = "orders", **options: Any) -> R:
+        """A resource that is not open."""
+        raise NotImplementedError
+
+    def prepared(self) -> list[str]:
+        """The names of all prepared transactions of the server, as SQL writes them."""
+        raise NotImplementedError
+
+    def end_by_hand(self, verb: str, branch: Any = None) -> None:
+        """COMMIT or ROLLBACK all prepared transactions, as an administrator. MariaDB needs the `branch`, if it is connected."""
+        raise NotImplementedError
+
+    def session_of(self, connection: Any) -> int:
+        """The server's number for a connection."""
+        raise NotImplementedError
+
+    def disconnect(self, session: int) -> None:
+        """Let the server end a connection."""
+        raise NotImplementedError
+
+    def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
+        """End the branch's connection at "prepare" or "commit": before the server gets the statement, or after it has run."""
+        raise NotImplementedError
+
+
+class Postgres(Database[PostgreSQL]):
+    def __init__(self, server: PostgreSQLServer) -> None:
+        self.server, self.conninfo = server, server.dsn()
+        self.url = f"postgresql+psycopg://coordlib@/postgres?host={server.directory}"
+        super().__init__()
+
+    def connect(self, **options: Any) -> psycopg.Connection[Any]:
+        return psycopg.connect(self.conninfo, **options)
+
+    def make(self, name: str = "orders", **options: Any) -> PostgreSQL:
+        return PostgreSQL(name, self.conninfo, is_durable=False, **options)
+
+    async def abegin(self) -> AsyncPostgreSQLBranch:
+        return await self.resource.abegin(*names(self.resource))
+
+    def prepared(self) -> list[str]:
+        return [gid for (gid,) in sql(self.look, "SELECT quote_literal(gid) FROM pg_prepared_xacts")]
+
+    def end_by_hand(self, verb: str, branch: Any = None) -> None:
+        for gid in self.prepared():
+            sql(self.look, f"{verb} PREPARED {gid}")
+
+    def session_of(self, connection: Any) -> int:
+        return int(connection.info.backend_pid)
+
+    def disconnect(self, session: int) -> None:
+        sql(self.look, "SELECT pg_terminate_backend(%s, 60000)", session)
+
+    def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
+        connection, execute = branch.connection, PsycopgConnection.execute
+        session = self.session_of(connection)
+
+        def executed(where: PsycopgConnection, text: str) -> Any:
+            if where.driver is not connection or not text.removeprefix("SELECT; ").startswith(step.upper()):
+                return (yield from execute(where, text))
+            if is_done:
+                yield from execute(where, text)
+            self.disconnect(session)
+            return (yield from execute(where, "SELECT 1" if is_done else text))
+
+        self.stack.enter_context(pytest.MonkeyPatch.context()).setattr(PsycopgConnection, "execute", executed)
+
+
+class Maria(Database[MariaDB]):
+    def __init__(self, server: MariaDBServer) -> None:
+        self.server, self.options = server, server.options("shop")
+        self.url = f"mariadb+pymysql://root@/shop?unix_socket={server.socket}&ssl_disabled=true"
+        with pymysql.connect(**server.options()) as connection:
+            sql(connection, "CREATE DATABASE IF NOT EXISTS shop")
+        super().__init__()
+
+    def connect(self, **options: Any) -> Any:
+        return pymysql.connect(**self.options | options)
+
+    def make(self, name: str = "orders", **options: Any) -> MariaDB:
+        return MariaDB(name, **{**self.options, "is_durable": False, **options})
+
+    def prepared(self) -> list[str]:
+        return [xid for *_, xid in sql(self.look, "XA RECOVER FORMAT='SQL'")]
+
+    def end_by_hand(self, verb: str, branch: Any = None) -> None:
+        for xid in self.prepared():
+            sql(self.look if branch is None else branch.connection, f"XA {verb} {xid}")
+
+    def session_of(self, connection: Any) -> int:
+        return int(connection.thread_id())
+
+    def disconnect(self, session: int) -> None:
+        sql(self.look, "KILL %s", session)
+
+    def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
+        connection, original = branch.connection, pymysql.connections.Connection.query
+
+        def query(statement: str | bytes, unbuffered: bool = False) -> int:
+            text = statement.decode() if isinstance(statement, bytes) else statement
+            if not text.startswith(f"XA {step.upper()}"):
+                return original(connection, statement, unbuffered)
+            if is_done:
+                original(connection, statement, unbuffered)
+            self.disconnect(self.session_of(connection))
+            return original(connection, "SELECT 1" if is_done else statement, unbuffered)
+
+        branch._statements.end()
+        connection.query = query
+        branch._statements.end = lambda: None
+
+
+Either = Postgres | Maria

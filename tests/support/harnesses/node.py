@@ -1,0 +1,122 @@
+"""What the tests of nodes share: simulated clusters, and a member's kernel by itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from coordlib.api.base import ask_gen
+from coordlib.api.maps.map import _MapBase
+from coordlib.config.model import Timing, Tuning
+from coordlib.machine.limits import Limits
+from coordlib.node.member.kernel import MemberKernel
+from coordlib.operations.request import OpGen
+from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
+from coordlib.storage.memory import MemoryEvents
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import RequestKind
+from tests.support.replicas import new_replica
+
+PATIENCE_MS = 15_000
+NOW = 1000
+
+
+def make_kernel(count: int, **arguments: Any) -> MemberKernel:
+    """Member "n1" of so many, at the time `NOW`. By default its disk is empty."""
+    defaults: dict[str, Any] = {
+        "node_id": "n1",
+        "members": {f"n{number}": f"memory://n{number}" for number in range(1, count + 1)},
+        "timing": Timing(),
+        "tuning": Tuning(),
+        "limits": Limits(),
+        "identity": DiskIdentity(FORMAT_VERSION, "n1", b"1" * 16, "shop", b"", ()),
+        "recovered": None,
+        "snapshot": (),
+        "events": MemoryEvents(),
+        "replica": new_replica(),
+        "random_bytes": lambda size: b"\1" * size,
+        "random_ticks": lambda low, high: low,
+        "watch_process": lambda process: False,
+        "wall_offset_ms": lambda: 0,
+        "clock": lambda: NOW,
+        "now": NOW,
+    }
+    return MemberKernel(**defaults | arguments)
+
+
+@contextmanager
+def running(seed: int, **settings: Any) -> Iterator[World]:
+    """A world whose members have a leader."""
+    with World(seed, **settings) as world:
+        start_all(world)
+        yield world
+
+
+def start_all(world: World) -> None:
+    """Start all members, and wait until they have a leader."""
+    world.start_all()
+    assert world.run(PATIENCE_MS, lambda: all_work(world))
+
+
+def all_work(world: World) -> bool:
+    return all(process.kernel.has_usable_leader for process in world.up_members)
+
+
+def is_level(world: World) -> bool:
+    return len({process.machine.applied_index for process in world.up_members}) == 1
+
+
+def leader_of(world: World) -> MemberProcess:
+    leader = world.leader
+    assert leader is not None
+    return leader
+
+
+def follower_of(world: World) -> MemberProcess:
+    return next(process for process in world.up_members if not process.is_leader)
+
+
+def installed(process: MemberProcess) -> int:
+    """How many snapshots it has installed."""
+    return sum(event.name == "snapshot.installed" for event in process.events)
+
+
+def client_on(process: Process) -> ClientProcess:
+    """A client itself, or the application beside a member."""
+    return process.application if isinstance(process, MemberProcess) else process
+
+
+def run(process: Process, generator: OpGen[Any]) -> Any:
+    """Run an operation to its end. Return its result, or raise its error."""
+    operation = client_on(process).start_operation(generator)
+    assert process.world.run(PATIENCE_MS, lambda: operation.is_done)
+    if operation.error is not None:
+        raise operation.error
+    return operation.result
+
+
+def ask(process: Process, kind: RequestKind, body: bytes) -> Any:
+    return run(process, ask_gen(client_on(process), kind, body))
+
+
+def write(member: MemberProcess, count: int) -> None:
+    """Put so many keys, one after the other."""
+    for number in range(count):
+        run(member, _MapBase(member.application, "m")._put_gen(number, "x" * 750, None))
+
+
+def separate(world: World, one: str, *others: str) -> None:
+    """Cut the connections between one host and others, in both directions."""
+    world.cut_all([pair for other in others if other != one for pair in ((one, other), (other, one))])
+
+
+def lose_frames(member: MemberProcess, is_lost: Callable[[str, list[Any]], bool]) -> None:
+    """Let a member lose some of its frames without noticing. `is_lost` gets the receiver and the messages."""
+    send = member._links.send
+
+    def send_others(name: str, messages: Sequence[tuple[int, Any]], **more: Any) -> bool:
+        return is_lost(name, [message for _, message in messages]) or bool(send(name, messages, **more))
+
+    member._links.send = send_others

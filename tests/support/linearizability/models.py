@@ -1,0 +1,311 @@
+"""The legal behaviour of a register and a lock, as sequential objects.
+
+A model turns the operations of one key into steps. For a state and a step it returns the next state, or tells that the step
+is not legal in this state. It ignores the times of the operations, except for leases.
+
+**Register.** It holds a value, or none (JSON null). `put` sets the value, `delete` removes it and may return whether there was
+one, `get` returns it. `cas [old, new]` sets `new` if the value is `old`; null stands for "no value" on either side. `append`
+adds an element to a list, or text to a text. Without a value it begins a list, or a text if the key holds text elsewhere in
+the history.
+
+**Lock.** It is free, or held with a token. It is not reentrant: a second grant to one owner is a normal grant.
+
+- A grant (an `acquire` that returned ok) has a larger token than every grant before it. The lock was free, or its holder's
+  grant had expired.
+- A grant ends by its `release` or by expiry. Expiry is not an operation. Another grant, or a refused renew or release, shows
+  that it has happened. It may come at any time after the end of the lease.
+- With a lease (`ttl_ns` > 0) a grant expires at least `ttl_ns` after its acquire or its last successful renew took effect. An
+  operation takes effect after its own call, and after the calls of all operations ordered before it. An operation that shows
+  the expiry takes effect after it, so it must return after it.
+- Without a lease (`ttl_ns` null or 0) the grant belongs to a session. The history does not have its end, so the grant may have
+  expired at any time. Then only tokens ensure mutual exclusion: after a grant with a larger token, or after a refusal, the old
+  token is never accepted again.
+- `renew` and `release` return ok exactly if they have the token of the current grant.
+- A refused `acquire` needs a lock that is held. There is one exception: an acquire that gives up may hold the lock for a moment
+  between its grant and its withdrawal. So a free lock may refuse while another acquire is refused or fails.
+- An `acquire` with an unknown outcome may have got a token that nobody saw, larger than all before it.
+
+Sources: Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects", TOPLAS 1990;
+fencing tokens: Gray and Cheriton, "Leases", SOSP 1989, and Kleppmann, "Designing Data-Intensive
+Applications", chapter 8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from tests.support.linearizability.history import Operation
+
+__all__ = ["IMPOSSIBLE", "LockModel", "Model", "RegisterModel", "Step", "as_json", "duration", "frozen"]
+
+
+class _Impossible:
+    def __repr__(self) -> str:
+        return "IMPOSSIBLE"
+
+
+IMPOSSIBLE: Final = _Impossible()
+
+FREE: Final = -1  # instead of a holder's token
+UNSEEN: Final = -2  # held with a token that is in no output
+
+
+class Step(NamedTuple):
+    """An operation in the form that its model needs. `is_required` is False if its outcome is unknown."""
+
+    kind: str
+    is_required: bool
+    argument: Any
+    output: Any
+    call_ns: int
+    return_ns: int | None
+
+
+class Model(Protocol):
+    """The behaviour of one key. States are hashable."""
+
+    initial: Any  # the state before the first operation
+
+    def steps(self, operations: Sequence[Operation]) -> list[Step]:
+        """Return one step for each operation. None of them has failed."""
+
+    def apply(self, state: Any, step: Step) -> Any:
+        """Return the state after a step, or IMPOSSIBLE. If the step is not required, any output is possible."""
+
+    def why_not(self, state: Any, step: Step, origin_ns: int) -> str:
+        """Return the reason for IMPOSSIBLE. Times are relative to the origin."""
+
+    def describe(self, state: Any, origin_ns: int) -> str:
+        """Return the state in words: "holds 3"."""
+
+
+def duration(nanoseconds: int) -> str:
+    """Return a duration as text, in ms, or in ns if it is below 1 ms."""
+    if abs(nanoseconds) < 1_000_000:
+        return f"{nanoseconds} ns" if nanoseconds else "0"
+    return f"{nanoseconds / 1e6:.3f}".rstrip("0").rstrip(".") + " ms"
+
+
+def as_json(value: Any) -> str:
+    """Return a frozen value as JSON text."""
+    if value is None:
+        return "nothing"
+    if isinstance(value, tuple):
+        kind, *parts = value
+        if kind == "bool":
+            return "true" if parts[0] else "false"
+        if kind == "list":
+            return "[" + ", ".join("null" if part is None else as_json(part) for part in parts) + "]"
+        return "{" + ", ".join(f'"{name}": {"null" if v is None else as_json(v)}' for name, v in parts) + "}"
+    return f'"{value}"' if isinstance(value, str) else str(value)
+
+
+def frozen(value: Any) -> Any:
+    """Return a JSON value in a hashable form. It compares as in JSON: true is not 1."""
+    if isinstance(value, bool):
+        return ("bool", value)
+    if isinstance(value, list | tuple):
+        return ("list", *(frozen(part) for part in value))
+    if isinstance(value, dict):
+        return ("dict", *((name, frozen(value[name])) for name in sorted(value)))
+    return value
+
+
+class RegisterModel:
+    """A register. The state is its frozen value."""
+
+    initial: Any = None
+
+    def __init__(self, operations: Sequence[Operation]) -> None:
+        """Take all operations of the key. They tell whether `append` adds text."""
+        values: list[Any] = []
+        for operation in operations:
+            if operation.op == "put":
+                values.append(operation.input)
+            elif operation.op == "cas":
+                values += operation.input
+            elif operation.op == "get":
+                values.append(operation.output)
+        self._is_text = any(isinstance(value, str) for value in values) and not any(
+            isinstance(value, list) for value in values
+        )
+
+    def steps(self, operations: Sequence[Operation]) -> list[Step]:
+        return [
+            Step(
+                operation.op,
+                operation.status is not None,
+                tuple(frozen(value) for value in operation.input)
+                if operation.op == "cas"
+                else frozen(operation.input),
+                frozen(operation.output) if operation.op == "get" else operation.output,
+                operation.call_ns,
+                operation.return_ns,
+            )
+            for operation in operations
+        ]
+
+    def apply(self, state: Any, step: Step) -> Any:
+        kind, is_required, argument, output, _, _ = step
+        if kind == "put":
+            return argument
+        if kind == "get":
+            return state if state == output or not is_required else IMPOSSIBLE
+        if kind == "cas":
+            is_swapped = state == argument[0]
+            if is_required and is_swapped is not output:
+                return IMPOSSIBLE
+            return argument[1] if is_swapped else state
+        if kind == "delete":
+            if is_required and output is not None and output is not (state is not None):
+                return IMPOSSIBLE
+            return None
+        return self._appended(state, argument)
+
+    def _appended(self, state: Any, argument: Any) -> Any:
+        if isinstance(state, tuple) and state[0] == "list":
+            return (*state, argument)
+        if isinstance(argument, str) and (isinstance(state, str) or (state is None and self._is_text)):
+            return (state or "") + argument
+        return ("list", argument) if state is None else IMPOSSIBLE
+
+    def why_not(self, state: Any, step: Step, origin_ns: int) -> str:
+        if step.kind == "get":
+            return f"it read {as_json(step.output)}, but the register {self.describe(state, origin_ns)}"
+        if step.kind == "cas":
+            did = "swapped" if step.output else "did not swap"
+            return f"it {did} and expected {as_json(step.argument[0])}, but the register {self.describe(state, origin_ns)}"
+        if step.kind == "delete":
+            saw = "a value" if step.output else "no value"
+            return f"it found {saw}, but the register {self.describe(state, origin_ns)}"
+        return f"nothing can be appended, for the register {self.describe(state, origin_ns)}"
+
+    def describe(self, state: Any, origin_ns: int) -> str:
+        return f"holds {as_json(state)}"
+
+
+class LockModel:
+    """
+    A lock. The state is (holder's token or FREE or UNSEEN, largest token, expiry, lease, now).
+
+    If the largest token was not seen, it is the smallest possible one. `expiry` is the earliest time at which the current
+    grant may expire (0: at any time). `now` is the earliest time at which the last operation may have taken effect. The
+    earliest times are enough, as all conditions on them have the form "not before".
+    """
+
+    initial: Any = (FREE, -1, 0, 0, 0)
+
+    def __init__(self, operations: Sequence[Operation]) -> None:
+        """Take all operations of the key, also failed ones."""
+        acquires = [operation for operation in operations if operation.op == "acquire"]
+        self._has_leases = any(operation.input.get("ttl_ns") for operation in acquires)
+        self._abandoned = [o for o in acquires if o.status != "ok" or not o.output["ok"]]
+        self._tokens_seen = {o.output["token"] for o in acquires if o.status == "ok" and o.output["ok"]}
+
+    def steps(self, operations: Sequence[Operation]) -> list[Step]:
+        return [self._step(operation) for operation in operations]
+
+    def _step(self, operation: Operation) -> Step:
+        output: Any = None
+        argument = operation.input.get("token")
+        if operation.op == "acquire":
+            argument = operation.input.get("ttl_ns") or 0
+        if operation.status is not None:
+            output = operation.output["ok"]
+        kind = operation.op
+        if kind == "acquire" and output:
+            output = operation.output["token"]
+        elif kind == "acquire" and operation.status is not None:
+            # Refused. The output tells whether a free lock may refuse, too.
+            kind, output = "refused", self._may_refuse_when_free(operation)
+        return Step(
+            kind, operation.status is not None, argument, output, operation.call_ns, operation.return_ns
+        )
+
+    def _may_refuse_when_free(self, operation: Operation) -> bool:
+        assert operation.return_ns is not None
+        return any(
+            other is not operation
+            and other.call_ns <= operation.return_ns
+            and (other.return_ns is None or operation.call_ns <= other.return_ns)
+            for other in self._abandoned
+        )
+
+    def apply(self, state: Any, step: Step) -> Any:
+        kind, is_required, argument, output, call_ns, return_ns = step
+        holder, largest, expiry, lease, now = state
+        if self._has_leases and call_ns > now:
+            now = call_ns
+        if kind == "acquire":
+            now = max(now, expiry)
+            token = output if is_required else largest + 1
+            if token <= largest:
+                return IMPOSSIBLE
+            after = (
+                token if is_required else UNSEEN,
+                token,
+                now + argument if argument else 0,
+                argument,
+                now,
+            )
+        elif kind == "refused":
+            if holder == FREE and not output:
+                return IMPOSSIBLE
+            after = (holder, largest, expiry, lease, now)
+        else:
+            is_holder = self._is_holder(state, step)
+            if not is_required and not is_holder:
+                return state
+            if output or not is_required:
+                if not is_holder:
+                    return IMPOSSIBLE
+                largest = max(largest, argument)
+                if kind == "release":
+                    after = (FREE, largest, 0, 0, now)
+                else:
+                    after = (argument, largest, now + lease if lease else 0, lease, now)
+            elif is_holder:
+                # A refusal with the current token shows that the grant has expired.
+                now = max(now, expiry)
+                after = (FREE, largest, 0, 0, now)
+            else:
+                after = (holder, largest, expiry, lease, now)
+        return IMPOSSIBLE if return_ns is not None and now > return_ns else after
+
+    def _is_holder(self, state: Any, step: Step) -> bool:
+        holder, largest = state[:2]
+        if holder != UNSEEN:
+            return bool(holder == step.argument)
+        # An unseen token may be any large enough one that is not another grant's. A refused token counts as a different one.
+        return (
+            step.argument >= largest
+            and step.argument not in self._tokens_seen
+            and (step.output is True or not step.is_required)
+        )
+
+    def why_not(self, state: Any, step: Step, origin_ns: int) -> str:
+        holder, largest, _, _, now = state
+        now = max(now, step.call_ns)
+        described = f"the lock {self.describe(state, origin_ns)}"
+        if step.kind == "acquire":
+            if step.output <= largest:
+                return f"it was granted token {step.output}, but {self._token(largest)} was granted before it"
+            return f"it was granted the lock before the lease could have expired: {described}"
+        if step.kind == "refused" and holder == FREE:
+            return f"it was refused, but {described}"
+        if step.return_ns is not None and now > step.return_ns:
+            return "it returned before an operation that must come first can have taken effect"
+        if step.output:
+            return f"it was accepted with token {step.argument}, but {described}"
+        return f"it was refused before its lease could have expired: {described}"
+
+    def _token(self, largest: int) -> str:
+        return f"token {largest}" if largest in self._tokens_seen else f"one of at least {largest}"
+
+    def describe(self, state: Any, origin_ns: int) -> str:
+        holder, largest, expiry, _, _ = state
+        if holder == FREE:
+            return "is free" + (f" (largest token so far: {largest})" if largest >= 0 else "")
+        by = "a token that nobody saw" if holder == UNSEEN else f"token {holder}"
+        return f"is held with {by}" + (f", until {duration(expiry - origin_ns)} at least" if expiry else "")

@@ -1,0 +1,163 @@
+"""Reduce an illegal history to the few operations that show the violation.
+
+Only removals that would keep a legal history legal are made. So the rest is illegal for a reason that the whole history has.
+Removing a write whose value is read, for example, would show a bug that does not exist.
+
+What must not live here: texts for people (`explanation`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from tests.support.linearizability.history import LOCK_OPS, Operation
+from tests.support.linearizability.models import Model, frozen
+from tests.support.linearizability.search import find_order
+
+__all__ = ["is_relevant", "reduced"]
+
+_STEPS_MAX: Final = 50_000  # for one search; beyond it, a candidate counts as not illegal
+_STEPS_ALL_MAX: Final = 1_000_000
+
+
+def is_relevant(operation: Operation) -> bool:
+    """
+    Whether an operation can influence the verdict.
+
+    A failed operation did not happen. A get with an unknown output has no effect. A renew with an unknown outcome can only
+    extend a lease, and no other operation needs that.
+    """
+    return operation.status == "ok" or (operation.status is None and operation.op not in ("get", "renew"))
+
+
+def reduced(model: Model, operations: list[Operation], is_timed_out: Callable[[], bool]) -> list[Operation]:
+    """
+    Return a small illegal part of an illegal history.
+
+    Args:
+        operations: Relevant operations of one key, sorted by call. They have no legal order.
+        is_timed_out: True ends the reduction early. The result is then valid, but longer.
+    """
+    steps_left = _STEPS_ALL_MAX
+
+    def is_illegal(candidates: list[Operation]) -> bool:
+        nonlocal steps_left
+        if steps_left <= 0:
+            return False
+        found = find_order(model, model.steps(candidates), steps_max=_STEPS_MAX, is_timed_out=is_timed_out)
+        steps_left -= found.steps + len(candidates)
+        return found.result == "illegal"
+
+    operations = _first_illegal_prefix(operations, is_illegal)
+    removable = _removable_of_lock if operations[0].op in LOCK_OPS else _removable_of_register
+    is_smaller = True
+    while is_smaller:
+        is_smaller = False
+        groups = removable(operations)
+        size = len(groups)
+        while size:
+            place = 0
+            while place < len(groups):
+                removed = {id(operation) for group in groups[place : place + size] for operation in group}
+                shorter = [operation for operation in operations if id(operation) not in removed]
+                if shorter and is_illegal(shorter):
+                    operations = shorter
+                    del groups[place : place + size]
+                    is_smaller = True
+                else:
+                    place += size
+            size //= 2
+    return operations
+
+
+def _first_illegal_prefix(
+    operations: list[Operation], is_illegal: Callable[[list[Operation]], bool]
+) -> list[Operation]:
+    """Cut the history at the first return that makes it illegal. Operations that run then have an unknown outcome."""
+    ends = sorted({operation.return_ns for operation in operations if operation.return_ns is not None})
+    low, high = 0, len(ends) - 1
+    shortest = operations
+    while low < high:
+        middle = (low + high) // 2
+        prefix = _prefix(operations, ends[middle])
+        if is_illegal(prefix):
+            high, shortest = middle, prefix
+        else:
+            low = middle + 1
+    return shortest
+
+
+def _prefix(operations: list[Operation], end_ns: int) -> list[Operation]:
+    prefix = []
+    for operation in operations:
+        if operation.call_ns > end_ns:
+            break
+        if operation.return_ns is not None and operation.return_ns > end_ns:
+            operation = operation._replace(output=None, return_ns=None, status=None)
+        if is_relevant(operation):
+            prefix.append(operation)
+    return prefix
+
+
+def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]:
+    """
+    Return operations that may be removed, each in a group of its own.
+
+    Without a read or a failed swap, the other operations still have their legal order. The same holds without a write, if
+    no other operation can have seen its value.
+    """
+    groups = [
+        [o] for o in operations if o.status == "ok" and (o.op == "get" or (o.op == "cas" and not o.output))
+    ]
+    seen_values: dict[Any, int] = {}
+    for operation in operations:
+        if operation.op == "append" or (operation.op == "delete" and operation.output is not None):
+            return groups
+        if operation.op == "get":
+            value = frozen(operation.output)
+        elif operation.op == "cas" and (operation.status is None or operation.output):
+            value = frozen(operation.input[0])
+        elif operation.op == "cas":
+            return groups
+        else:
+            continue
+        seen_values[value] = seen_values.get(value, 0) + 1
+    for operation in operations:
+        if operation.op == "get":
+            continue
+        value = frozen(operation.input[1] if operation.op == "cas" else operation.input)
+        if value not in seen_values:
+            groups.append([operation])
+    return groups
+
+
+def _removable_of_lock(operations: list[Operation]) -> list[list[Operation]]:
+    """
+    Return operations that may be removed, in groups: refusals, renewals, and all operations with one token.
+
+    A grant is removed together with all operations of its token, unless an acquire was refused: that may need the holder.
+    """
+    groups = []
+    of_token: dict[int, list[Operation]] = {}
+    accepted = set()
+    is_any_refused = False
+    for operation in operations:
+        is_refused = operation.status == "ok" and not operation.output["ok"]
+        if is_refused or (operation.op == "renew"):
+            groups.append([operation])
+        if operation.op != "acquire":
+            of_token.setdefault(operation.input["token"], []).append(operation)
+            if not is_refused:
+                accepted.add(operation.input["token"])
+        elif is_refused:
+            is_any_refused = True
+        elif operation.status == "ok":
+            of_token.setdefault(operation.output["token"], []).append(operation)
+    if is_any_refused:
+        return groups
+    granted = {o.output["token"] for o in operations if o.op == "acquire" and o.status == "ok"}
+    groups += [group for token, group in of_token.items() if token in granted]
+    if accepted <= granted:
+        groups += [[o] for o in operations if o.op == "acquire" and o.status is None]
+    return groups

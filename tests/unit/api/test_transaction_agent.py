@@ -1,0 +1,370 @@
+"""Background work for transactions: finished branches are forgotten, interrupted transactions are finished."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+import coordlib
+from coordlib import cbor
+from coordlib.api.base import Node, ask_gen
+from coordlib.api.transactions.agent import FORGET_BATCH_MAX, HELPERS, RECOVERY_THREADS, RecoveryAgent
+from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.node.loop import monotonic_ms
+from coordlib.operations.request import FOREVER_MS, Do, OpGen, Request
+from coordlib.txn.branches import Finish, PreparedBranch
+from coordlib.txn.commit import Unfinished
+from coordlib.txn.exports import LISTENERS, Listener
+from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
+from coordlib.txn.journal import Handler, JournalRecord, JournalResource, MemoryJournal, SqliteJournal
+from coordlib.txn.participants import FinishResult, Participant
+from coordlib.wire.messages import RequestKind
+from tests.support.programs import until
+
+LEFT = HELPERS + RECOVERY_THREADS
+GONE = 1 << 40  # no session has this number
+
+
+def ask(cluster: coordlib.Cluster, kind: RequestKind, body: bytes) -> Any:
+    return cluster._node.run(ask_gen(cluster._node, kind, body))
+
+
+class Store:
+    """A resource that holds nothing prepared. `finish_as` is how its branches had ended."""
+
+    def __init__(self, name: str, finish_as: Finish = Finish.ALREADY) -> None:
+        self.name = name
+        self.tag = resource_tag(name)
+        self.finish_as = finish_as
+        self.told: list[tuple[bytes, bytes, bool]] = []
+
+    def prepared(self) -> list[PreparedBranch]:
+        return []
+
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        self.told.append((branch.gtid, branch.bqual, commit))
+        return self.finish_as
+
+
+class Log:
+    """Decisions whose initiators died right after them."""
+
+    def __init__(self, cluster: coordlib.Cluster) -> None:
+        self.cluster = cluster
+        self.now_ms, _, _ = ask(cluster, RequestKind.QUERY, Transactions.clock.encode())
+        self._number = 0
+
+    def commit(self, *participants: tuple[str, bytes]) -> bytes:
+        self._number += 1
+        gtid = join_gtid(self.now_ms, GONE, self._number)
+        body = Transactions.decide.encode(
+            gtid, participants=[(name, "n", bqual) for name, bqual in participants]
+        )
+        assert ask(self.cluster, RequestKind.COMMAND, body)[0] == TxStatus.COMMITTED
+        return gtid
+
+    def pending(self, gtid: bytes) -> list[bytes]:
+        state = ask(self.cluster, RequestKind.QUERY, Transactions.state.encode(gtid))
+        return [bqual for _, _, bqual in state[5]]
+
+    def sweep(self, resource: Store) -> None:
+        """As the agent does, twice: the first time finds pending branches, the second forgets them."""
+        agent = self.cluster._coordinator.agent
+        agent._thread = threading.current_thread()  # the test does the agent's work
+        agent.resources[resource.name] = resource
+        agent.sweep()
+        assert resource.told == []
+        agent.sweep()
+        self.flush()
+
+    def flush(self) -> None:
+        """Until no branch is left to forget."""
+        agent = self.cluster._coordinator.agent
+        while agent._finished.pending or agent._finished.is_sending:
+            agent._flush()
+            self.cluster.map("m").put("k", 1)
+
+
+def bqual(name: str, number: int) -> bytes:
+    return BranchName(resource_tag(name), node_tag("n"), number).pack()
+
+
+@pytest.fixture
+def log(cluster: coordlib.Cluster) -> Log:
+    return Log(cluster)
+
+
+def test_finished_branches_of_dead_initiators_are_forgotten(log: Log) -> None:
+    """Otherwise pending branches pile up until no transaction is possible."""
+    first, other = bqual("orders", 1), bqual("stock", 2)
+    gtid = log.commit(("orders", first), ("stock", other))
+    orders = Store("orders")
+    log.sweep(orders)
+    assert orders.told == [(gtid, first, True)]
+    assert log.pending(gtid) == [other]  # its resource is not registered here
+
+
+def test_a_reopened_journal_answers_only_for_its_own_branches(log: Log, tmp_path: Path) -> None:
+    """Another replica may have prepared the others."""
+    mine, others = SqliteJournal(tmp_path / "a.db"), SqliteJournal(tmp_path / "b.db")
+    bquals = [
+        BranchName(resource_tag("service:s"), node_tag("n"), number, evidence=journal.id).pack()
+        for number, journal in enumerate((mine, others), 1)
+    ]
+    gtid = log.commit(*[("service:s", name) for name in bquals])
+    resource = JournalResource("s", mine, cast(Handler, None))  # the handler has nothing to do
+    agent = log.cluster._coordinator.agent
+    agent._thread = threading.current_thread()
+    agent.resources[resource.name] = resource
+    agent.sweep()
+    agent.sweep()
+    log.flush()
+    assert log.pending(gtid) == bquals[1:]
+    mine.close()
+    others.close()
+
+
+def test_a_resource_is_searched_by_one_thread_at_a_time(log: Log) -> None:
+    """Otherwise an older search could replace the result of a newer one, and hide a transaction in doubt."""
+    both = threading.Barrier(2)
+    met: list[int] = []
+
+    class Searched(Store):
+        def prepared(self) -> list[PreparedBranch]:
+            with contextlib.suppress(threading.BrokenBarrierError):
+                met.append(both.wait(0.1))
+            return []
+
+    agent, orders = log.cluster._coordinator.agent, Searched("orders")
+    threads = [threading.Thread(target=agent.search, args=(orders,)) for _ in range(2)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert met == []
+
+
+def test_a_sweep_tries_a_database_that_hangs_only_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Hanging(Store):
+        def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+            super().finish(branch, commit)
+            raise TimeoutError
+
+    monkeypatch.setattr("coordlib.txn.recovery.HANG_MS", 0)
+    log.commit(("orders", bqual("orders", 1)), ("orders", bqual("orders", 2)))
+    log.sweep(store := Hanging("orders"))
+    assert len(store.told) == 1
+
+
+def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
+    """The branch is no longer pending, and a warning is logged."""
+    gtid = log.commit(("orders", bqual("orders", 1)))
+    log.sweep(Store("orders", Finish.HEURISTIC_ROLLBACK))
+    assert log.pending(gtid) == []
+    state = ask(log.cluster, RequestKind.QUERY, Transactions.state.encode(gtid))
+    assert [outcome for _, outcome, _, _ in state[6]] == ["heuristic-rollback"]
+
+
+def test_closing_sends_the_last_batch(log: Log) -> None:
+    decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
+    agent = log.cluster._coordinator.agent
+    agent._thread = threading.current_thread()
+    agent._finished._due_ms = FOREVER_MS
+    for gtid in decided:
+        agent.forget([(gtid, bqual("orders", 1))])
+    agent.close(log.cluster._node.run, 5)
+    assert not any(map(log.pending, decided))
+
+
+def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without one, two processes could make the same gtid."""
+    found = iter([0, 0, 7, *[0] * 9])
+    gtids, node = log.cluster._coordinator.gtids, log.cluster._node
+    view = type("View", (), {"session_id": property(lambda self: next(found))})()
+    driver = SimpleNamespace(view=view, read_only_claims=None)
+    monkeypatch.setattr(
+        gtids, "_node", SimpleNamespace(driver=driver, clock=node.clock, request_timeout_ms=60_000)
+    )
+    gtid, _ = node.run(gtids.mint_gen())
+    assert gtid[6:14] == (7).to_bytes(8)
+    monkeypatch.setattr(gtids._node, "request_timeout_ms", 0)
+    with pytest.raises(NoQuorum, match="no session"):
+        node.run(gtids.mint_gen())
+
+
+def test_recovery_does_not_restart_a_cluster_object_whose_start_has_failed() -> None:
+    """A start can fail after its session has opened, and recovery is already running by then."""
+    with coordlib.local() as cluster:
+        node, agent = cluster._node, RecoveryAgent(cluster._node)
+        node._runtime.abort_start(node.driver)
+        agent._sweep_and_reschedule()
+        agent._search_and_reschedule(Store("stock"))
+        assert node.current_driver is None
+
+
+class Away:
+    """A participant that finishes only when the event is set."""
+
+    is_remote = True
+    prepared = (("service:away", "n", b"x"),)
+
+    def __init__(self, is_back: threading.Event) -> None:
+        self.is_back = is_back
+
+    def finish(self, commit: bool, deadline_ms: int) -> Do:
+        return Do(self.is_back.wait)
+
+    def read_finish(self, commit: bool, outcome: object) -> FinishResult:
+        return FinishResult(True)
+
+
+def test_dead_participants_do_not_delay_searches(log: Log) -> None:
+    """All threads that deliver decisions wait for dead members. Searches go on."""
+    agent = log.cluster._coordinator.agent
+    is_over, was_searched = threading.Event(), threading.Event()
+
+    class Searched(Store):
+        def prepared(self) -> list[PreparedBranch]:
+            was_searched.set()
+            return []
+
+    for number in range(LEFT):
+        unfinished = Unfinished(
+            join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away(is_over)),)
+        )
+        agent.finish_later(unfinished)
+    try:
+        agent.register(Searched("stock"))
+        assert was_searched.wait(30)
+        assert agent.stats()["backlog"] >= LEFT
+    finally:
+        is_over.set()
+
+
+class Offline:
+    """A node without a cluster. The test runs the operations that its agent begins."""
+
+    request_timeout_ms = 1000
+    clock = staticmethod(monotonic_ms)
+
+    def __init__(self) -> None:
+        self.begun: list[OpGen[None]] = []
+        self.run_in_background = self.begun.append
+        self.may_end = threading.Event()
+        self.agent = RecoveryAgent(cast(Node, self))
+        self.agent._thread = threading.current_thread()  # so that no agent starts
+
+    def run(self, operation: OpGen[Any]) -> Any:
+        """Block for as long as the test wants."""
+        operation.close()
+        self.may_end.wait(30)
+        return True
+
+    def forget(self, count: int) -> None:
+        self.agent._finished._due_ms = FOREVER_MS
+        for number in range(count):
+            self.agent.forget([(number.to_bytes(16), b"x")])
+
+
+@pytest.fixture
+def offline() -> Iterator[Offline]:
+    offline = Offline()
+    yield offline
+    offline.may_end.set()
+    offline.agent.close(offline.run, 5)
+
+
+def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: Offline) -> None:
+    """One branch less waits. Branches that arrive meanwhile follow in full batches."""
+    offline.forget(FORGET_BATCH_MAX - 1)
+    assert offline.begun == []
+    offline.forget(1)
+    (operation,) = offline.begun
+    offline.forget(FORGET_BATCH_MAX + 1)
+    requests = [next(operation), operation.send(None)]
+    with pytest.raises(StopIteration):
+        operation.send(None)
+    sent = [cbor.decode(request.body)[1] for request in requests if isinstance(request, Request)]
+    assert [len(branches) for branches in sent] == [FORGET_BATCH_MAX, FORGET_BATCH_MAX]
+    assert len(offline.agent._finished.pending) == 1
+
+
+def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
+    """Searches find its branches later."""
+    for _ in range(2):
+        offline.forget(FORGET_BATCH_MAX)
+        operation = offline.begun.pop()
+        next(operation)
+        with pytest.raises(StopIteration):
+            operation.throw(SessionExpired("gone"))
+
+
+def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Beyond the limit, searches of the resources find the unfinished branches."""
+    monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 3)
+    gtids = [join_gtid(number, 1, 0) for number in range(4)]
+    for gtid in gtids:
+        offline.agent.finish_later(Unfinished(gtid, True, ()))
+    assert offline.agent._unfinished == set(gtids[:3])
+
+
+def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: Log) -> None:
+    """This may be the only process that has the participant's database."""
+    agent = log.cluster._coordinator.agent
+    gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())
+    may_end = threading.Event()
+
+    agent.finish_later(Unfinished(gtid, True, (cast(Participant, Away(may_end)),)))
+    agent.ended(gtid)
+    assert not agent.is_live(gtid)
+    may_end.set()
+    while agent.stats()["backlog"]:
+        log.cluster.map("m").put("k", 1)
+
+
+def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The listener of a living callee stays."""
+    monkeypatch.setattr("coordlib.api.transactions.agent.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("coordlib.api.transactions.agent.SEARCH_EVERY_MS", 0)
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
+    with coordlib.Cluster.from_env() as cluster:
+        log, sessions = Log(cluster), (cluster._node.driver.view.session_id, GONE)
+        alive, dead = (Listener(bqual(LISTENERS.name, 1), session).bqual for session in sessions)
+        gtid = log.commit((LISTENERS.name, alive), (LISTENERS.name, dead))
+        until(lambda: dead not in log.pending(gtid))
+        assert log.pending(gtid) == [alive]
+
+
+def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
+    """After a restore from a backup, transaction time is behind the horizon. Older transactions could not be decided."""
+    horizon_ms = log.now_ms + 600_000
+    ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
+    gtid, _ = log.cluster._node.run(log.cluster._coordinator.gtids.mint_gen())
+    assert mint_ms_of(gtid) >= horizon_ms
+
+
+class Broken(MemoryJournal):
+    """A journal on a full disk."""
+
+    def records(self, service: str) -> list[JournalRecord]:
+        raise StorageFailed("no space left on the device")
+
+
+def test_a_broken_journal_is_logged_once_and_tried_again(log: Log, caplog: pytest.LogCaptureFixture) -> None:
+    """The node itself is well, so nothing else would show it."""
+    resource = JournalResource("s", Broken(), cast(Handler, None))
+    for _ in range(3):
+        assert not log.cluster._coordinator.agent.search(resource)
+    assert sum("no space left" in message for message in caplog.messages) == 1
+    assert log.cluster._coordinator.agent.search(JournalResource("s", MemoryJournal(), cast(Handler, None)))
+    assert not log.cluster._coordinator.agent.search(resource)
+    assert sum("no space left" in message for message in caplog.messages) == 2

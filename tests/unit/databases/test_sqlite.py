@@ -1,0 +1,305 @@
+"""SQLite as a resource: its commits, and the ways in which one could be lost."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from coordlib.databases.base import Failures
+from coordlib.databases.sqlite import SQLite, SQLiteBranch
+from coordlib.errors import ConfigError, UsageError
+from coordlib.txn.branches import (
+    AsyncBranch,
+    BranchFailed,
+    BranchUnknown,
+    PreparedBranch,
+)
+from tests.support.databases import CLUSTER, names, new_gtid
+
+in_each_journal_mode = pytest.mark.parametrize("path", ["wal", "delete", "truncate"], indirect=True)
+
+
+@pytest.fixture
+def path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    file = tmp_path / "ledger.db"
+    with contextlib.closing(sqlite3.connect(file)) as connection:
+        connection.execute(f"PRAGMA journal_mode = {getattr(request, 'param', 'wal')}")
+        connection.execute("CREATE TABLE entry (name TEXT PRIMARY KEY)")
+    return file
+
+
+@pytest.fixture
+def ledger(path: Path) -> Iterator[SQLite]:
+    with contextlib.closing(SQLite("ledger", path, timeout=0.01)) as resource:
+        resource.open(CLUSTER)
+        yield resource
+
+
+def _begin(resource: SQLite) -> SQLiteBranch:
+    return resource.begin(*names(resource))
+
+
+def _written(resource: SQLite, name: str = "a") -> SQLiteBranch:
+    branch = _begin(resource)
+    branch.connection.execute("INSERT INTO entry VALUES (?)", (name,))
+    return branch
+
+
+def _rows(path: Path, table: str = "entry") -> list[object]:
+    with contextlib.closing(sqlite3.connect(path)) as connection:
+        return [row[0] for row in connection.execute(f"SELECT * FROM {table} ORDER BY 1")]
+
+
+@in_each_journal_mode
+def test_a_branch_commits_in_one_phase_and_returns_its_connection(ledger: SQLite, path: Path) -> None:
+    """The resource adds no tables of its own to the file."""
+    branch = _written(ledger)
+    assert not isinstance(branch, AsyncBranch)
+    assert branch.resource is ledger
+    branch.commit_one_phase()
+    assert _rows(path) == ["a"]
+    second = _written(ledger, "b")
+    assert second.connection is branch.connection
+    assert second.connection.execute("SELECT DISTINCT tbl_name FROM sqlite_master").fetchall() == [("entry",)]
+    second.rollback()
+
+
+@in_each_journal_mode
+def test_rollback_is_idempotent(ledger: SQLite, path: Path) -> None:
+    """A commit after it fails."""
+    branch = _written(ledger)
+    branch.rollback()
+    branch.rollback()
+    assert _rows(path) == []
+    with pytest.raises(BranchFailed):
+        branch.commit_one_phase()
+
+
+def test_it_never_prepares(ledger: SQLite) -> None:
+    branch = _begin(ledger)
+    for wrong in (branch.prepare, branch.commit):
+        with pytest.raises(UsageError):
+            wrong()
+    assert ledger.prepared() == []
+    with pytest.raises(UsageError, match="no prepared branches"):
+        ledger.finish(PreparedBranch(new_gtid(), branch.bqual, ""), True)
+    branch.rollback()
+
+
+def _leave(connection: sqlite3.Connection) -> None:
+    with connection:
+        pass
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda connection: connection.commit(),
+        lambda connection: connection.rollback(),
+        lambda connection: connection.execute("COMMIT"),
+        lambda connection: connection.execute("ROLLBACK"),
+        lambda connection: connection.executescript("INSERT INTO entry VALUES ('b')"),
+        _leave,
+        lambda connection: connection.execute("ATTACH 'x' AS other"),
+        lambda connection: connection.execute("PRAGMA synchronous = OFF"),
+        lambda connection: connection.execute("PRAGMA journal_mode = MEMORY"),
+    ],
+)
+def test_the_application_cannot_end_or_weaken_the_transaction(
+    ledger: SQLite, path: Path, end: Callable[[sqlite3.Connection], object]
+) -> None:
+    """The call is refused, also when the driver has cached the statement."""
+    for name in "ab":
+        branch = _written(ledger, name)
+        with pytest.raises(sqlite3.DatabaseError):
+            end(branch.connection)
+        assert branch.connection.in_transaction
+        assert name not in _rows(path)
+        branch.rollback()
+    assert _rows(path) == []
+
+
+def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path) -> None:
+    """Otherwise the database would commit the rest."""
+    statements: tuple[Callable[[sqlite3.Connection], object], ...] = (
+        lambda connection: connection.execute("INSERT INTO entry VALUES ('a')"),
+        lambda connection: connection.executemany("INSERT INTO entry VALUES (?)", [("a",)]),
+        lambda connection: connection.cursor().execute("INSERT INTO entry VALUES ('a')"),
+    )
+    for again in statements:
+        branch = _written(ledger)
+        with pytest.raises(sqlite3.IntegrityError):
+            again(branch.connection)
+        with pytest.raises(BranchFailed, match="a statement failed in it") as failed:
+            branch.commit_one_phase()
+        assert isinstance(failed.value.__cause__, sqlite3.IntegrityError)
+        assert not ledger.is_conflict(failed.value)
+    assert _rows(path) == []
+
+
+def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path: Path) -> None:
+    """The error message recommends this."""
+    branch = _written(ledger)
+    branch.connection.execute("SAVEPOINT early")
+    with pytest.raises(sqlite3.IntegrityError):
+        branch.connection.execute("INSERT INTO entry VALUES ('a')")
+    branch.connection.execute("ROLLBACK TO early")
+    branch.commit_one_phase()
+    assert _rows(path) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("statements", "is_whole"),
+    [
+        (["!"], False),
+        (["SAVEPOINT a", "!", "ROLLBACK TO a"], True),
+        (["SAVEPOINT a", "!", "rollback transaction to savepoint A"], True),
+        (["SAVEPOINT a", "!", "ROLLBACK WORK TO `a`"], True),
+        (["!", "SAVEPOINT a", "ROLLBACK TO a"], False),
+        (["SAVEPOINT a", "!", "SAVEPOINT b", "ROLLBACK TO b"], False),
+        (["SAVEPOINT a", "!", "SAVEPOINT b", 'ROLLBACK TO "a"'], True),
+        (["SAVEPOINT a", "SAVEPOINT a", "!", "ROLLBACK TO a", "ROLLBACK TO a"], True),
+        (["SAVEPOINT a", "!", "RELEASE a"], False),
+        (["SAVEPOINT a", "SAVEPOINT b", "RELEASE SAVEPOINT a", "!", "ROLLBACK TO [b]"], False),
+        (["SAVEPOINT a", "!", "!", "ROLLBACK TO a", "!"], False),
+        (["SELECT 'SAVEPOINT a'", "!"], False),
+    ],
+)
+def test_only_savepoints_from_before_the_first_failure_clear_it(
+    statements: list[str], is_whole: bool
+) -> None:
+    failures = Failures()
+    for statement in statements:
+        if statement == "!":
+            failures.note(ValueError("x"))
+        else:
+            failures.statement(statement)
+    assert (failures.problem() is None) == is_whole
+
+
+@in_each_journal_mode
+def test_waiting_for_other_writers_ends_at_the_timeout(ledger: SQLite) -> None:
+    """Nothing was begun then, and the transaction may succeed the next time."""
+    holder = _written(ledger)
+    with pytest.raises(sqlite3.OperationalError, match="locked") as locked:
+        ledger.begin(*names(ledger, seconds=0.01))
+    assert ledger.is_conflict(locked.value)
+    holder.rollback()
+
+
+def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
+    """With a rollback journal they do. The branch reports a certain NO."""
+    path = tmp_path / "ledger.db"
+    with contextlib.closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE entry (name TEXT PRIMARY KEY)")
+    with (
+        contextlib.closing(SQLite("ledger", path)) as ledger,
+        contextlib.closing(sqlite3.connect(path, isolation_level=None)) as reader,
+    ):
+        ledger.open(CLUSTER)
+        branch = _written(ledger)
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM entry").fetchall()
+        branch._remaining_s = lambda: 0.01
+        with pytest.raises(BranchFailed, match="locked") as failed:
+            branch.commit_one_phase()
+        assert ledger.is_conflict(failed.value)
+        reader.execute("COMMIT")
+        assert _rows(path) == []
+
+
+@in_each_journal_mode
+def test_a_failed_commit_has_an_unknown_outcome(
+    ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error claims neither success nor failure."""
+    for happened in (True, False):
+        branch = _written(ledger, str(happened))
+        connection = branch.connection
+
+        def commit(happened: bool = happened, connection: sqlite3.Connection = connection) -> None:
+            sqlite3.Connection.commit(connection) if happened else sqlite3.Connection.rollback(connection)
+            raise sqlite3.OperationalError("disk I/O error")
+
+        monkeypatch.setattr(connection, "commit", commit, raising=False)
+        with pytest.raises(BranchUnknown):
+            branch.commit_one_phase()
+        branch.rollback()
+    assert _rows(path) == ["True"]
+
+
+@in_each_journal_mode
+def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path) -> None:
+    """After a conflict clause or a full disk, the branch must not commit an empty rest."""
+    branch = _written(ledger)
+    with pytest.raises(sqlite3.IntegrityError):
+        branch.connection.execute("INSERT OR ROLLBACK INTO entry VALUES ('a')")
+    with pytest.raises(BranchFailed):
+        branch.commit_one_phase()
+    assert _rows(path) == []
+
+
+@pytest.mark.parametrize(
+    ("configure", "message"),
+    [
+        (lambda c: c.execute("PRAGMA synchronous = NORMAL"), "synchronous"),
+        (lambda c: c.execute("PRAGMA synchronous = OFF"), "synchronous"),
+        # With FULL a power failure can undo the last commit, as the removal of the journal is not synced.
+        (lambda c: c.execute("PRAGMA synchronous = FULL"), "EXTRA"),
+        (lambda c: c.execute("PRAGMA journal_mode = MEMORY"), "journal_mode = memory"),
+        (lambda c: c.execute("PRAGMA journal_mode = OFF"), "journal_mode = off"),
+        (lambda c: c.execute("ATTACH ':memory:' AS other"), "other attached"),
+        (lambda c: setattr(c, "isolation_level", "DEFERRED"), "isolation_level"),
+        (lambda c: c.execute("BEGIN"), "no transaction open"),
+    ],
+)
+def test_settings_that_may_lose_a_commit_are_refused(
+    tmp_path: Path, configure: Callable[[sqlite3.Connection], object], message: str
+) -> None:
+    """At the first use, with the right setting in the message."""
+    with pytest.raises(ConfigError, match=message):
+        _begin(SQLite("ledger", tmp_path / "ledger.db", configure=configure))
+
+
+@pytest.mark.parametrize("path", [":memory:", "", "file:x?mode=memory&cache=shared"])
+def test_databases_in_memory_are_refused(path: str) -> None:
+    """A commit would be lost with the process."""
+    with pytest.raises(ConfigError, match="in memory"):
+        _begin(SQLite("ledger", path))
+
+
+def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path) -> None:
+    """It and its cursors refuse statements, also while the next transaction has the connection."""
+    branch = _begin(ledger)
+    kept, cursor = branch.session, branch.session.cursor()
+    branch.rollback()
+    with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
+        cursor.connection.execute("INSERT INTO entry VALUES ('late')")
+    second = _written(ledger)
+    assert second.connection is branch.connection
+    for late in (kept, cursor):
+        with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
+            late.execute("INSERT INTO entry VALUES ('late')")
+    second.commit_one_phase()
+    assert _rows(path) == ["a"]
+
+
+@pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "PRAGMA synchronous = OFF", "ATTACH 'x' AS y"])
+def test_a_refused_statement_says_why(ledger: SQLite, statement: str) -> None:
+    branch = _begin(ledger)
+    with pytest.raises(
+        sqlite3.DatabaseError, match=r"^not authorized in a transaction of coordlib: leave BEGIN, COMMIT"
+    ) as caught:
+        branch.connection.execute(statement)
+    assert caught.value.sqlite_errorcode == sqlite3.SQLITE_AUTH
+    branch.rollback()
+
+
+def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
+    path = tmp_path / "no such folder" / "ledger.db"
+    with pytest.raises(sqlite3.OperationalError, match=f"^'ledger' at {path}: unable to open database file$"):
+        _begin(SQLite("ledger", path))

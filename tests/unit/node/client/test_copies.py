@@ -1,0 +1,315 @@
+"""A client's copy of its maps. The test answers its local queries, from members that it chooses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
+from coordlib.machine import Limits, commands
+from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.machine.table import BytesTable
+from coordlib.machine.transactions import Transactions
+from coordlib.node.client.copies import AGAIN_MS, Copies
+from coordlib.node.effects import Effects
+from coordlib.operations.request import Interruption, Request
+from coordlib.wire.messages import RequestKind
+from tests.support.harnesses.machine import Driver
+
+X, Y = b"x", b"y"
+
+
+class Member(Driver):
+    """A member with one session. Others follow it, as far as `copy` lets them."""
+
+    def __init__(self, **limits: int) -> None:
+        self.limits = Limits(**limits)
+        super().__init__(self.limits)
+        self.session = self.open()
+
+    def write(self, value: bytes, *names: bytes) -> int:
+        """Set the key `k` of these maps in one entry. Returns its index."""
+        writes = [Maps.put_key.part(name, b"k", value) for name in names]
+        self.run(self.session, Transactions.decide.encode(b"", writes=writes))
+        return self.index
+
+    def copy(self) -> Driver:
+        """Another member that has applied as much, and gets no more."""
+        return Driver(machine=self.replay(self.limits))
+
+
+class Client:
+    """The copies of a client. This object stands in for its `LocalClient`."""
+
+    def __init__(self) -> None:
+        self.now = 1000
+        self.out = Effects(0)
+        self.asked: list[Request] = []
+        self.copies = Copies(self.out, self, 10)  # type: ignore[arg-type]  # only `submit` is used
+
+    def submit(self, request: Request, now: int) -> None:
+        if isinstance(request, Interruption):
+            self.asked.remove(request.query)
+            self.end(request.query, b"")
+        else:
+            self.asked.append(request)
+
+    def end(self, request: Request, reply: bytes) -> None:
+        error = commands.error_reply(reply) if reply else None
+        request.reply, request.error = reply, error
+        assert request.wake is not None
+        request.wake()
+
+    def answer(self, member: Driver) -> int:
+        """Let a member answer all that it can: not what it has to wait for. Returns the number of answers."""
+        count = 0
+        while count < 50:
+            for request in self.asked:
+                if member.machine.applied_index >= request.sequence:
+                    reply = member.machine.wait_condition(request.body)
+                    if reply is not None:
+                        break
+            else:
+                return count
+            self.asked.remove(request)
+            self.end(request, reply)
+            count += 1
+        pytest.fail("the copies do not come to rest")
+
+    def ask(self, name: bytes, *, revision: int = 0) -> Request:
+        """Read a map as the application does for the first time."""
+        body = Maps.get.encode(name, b"k")
+        request = Request(RequestKind.COPY_QUERY, body, self.now + 5000, sequence=revision)
+        self.copies.read(request, self.now)
+        return request
+
+    def result(self, request: Request) -> Any:
+        """The answer to a request of the application; None if it still waits."""
+        self.copies.settle(self.now)
+        if request.error is not None:
+            raise request.error
+        return None if request.reply is None else commands.decode_reply(request.reply)[0]
+
+    @property
+    def shown(self) -> dict[bytes, bytes]:
+        """What threads read now, by map."""
+        assert self.copies.maps.context.is_readable
+        found = {name: self.copies.maps.peek(name, b"k") for name in (X, Y)}
+        return {name: record[VALUE_AT:] for name, record in found.items() if record is not None}
+
+
+def following(member: Driver) -> Client:
+    """A client that follows two maps."""
+    client = Client()
+    requests = [client.ask(X), client.ask(Y)]
+    client.answer(member)
+    assert [client.result(request) for request in requests] == [b"1", b"1"]
+    return client
+
+
+def test_a_copy_is_loaded_and_then_follows() -> None:
+    """It has the records of the members, with their revisions."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    assert member.write(b"2", X, Y) == member.machine.applied_index
+    client.answer(member)
+    assert client.shown == {X: b"2", Y: b"2"}
+    assert client.copies.maps.peek(X, b"k") == member.machine.kind(Maps).peek(X, b"k")
+    member.run(member.session, Maps.clear.encode(X))
+    client.answer(member)
+    assert client.shown == {Y: b"2"}
+
+
+def test_so_many_maps_are_followed_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One query asks for the changes of all, and a member would refuse it. The others go on."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    monkeypatch.setattr(client.copies._machine._context, "limits", Limits(maps_max=2))
+    with pytest.raises(QuotaExceeded, match="maps_max"):
+        client.result(client.ask(b"z"))
+    member.write(b"2", X)
+    client.answer(member)
+    assert client.shown == {X: b"2", Y: b"1"}
+    assert client.result(client.ask(X)) == b"2"
+
+
+def test_a_map_that_is_opened_later_joins_the_others_at_one_revision() -> None:
+    """Until then it is not shown, and the others go on."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = Client()
+    client.ask(X)
+    client.answer(member)
+    request = client.ask(Y)
+    (load,) = [asked for asked in client.asked if asked is not client.copies._idle]
+    client.asked.remove(load)
+    member.write(b"2", X, Y)
+    client.answer(member)
+    assert client.shown == {X: b"2"}
+    assert client.result(request) is None
+    client.asked.append(load)
+    client.answer(member)
+    assert client.shown == {X: b"2", Y: b"2"}
+    assert client.result(request) == b"2"
+
+
+def test_a_write_is_visible_although_it_has_changed_nothing() -> None:
+    """The log has reached its revision. Nobody waits for a change that does not come."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    assert member.run(member.session, Maps.delete.encode(X, b"missing"))[0] is False
+    request = client.ask(X, revision=member.index)
+    assert client.result(request) is None
+    client.answer(member)
+    assert client.result(request) == b"1"
+
+
+def test_after_missed_changes_the_old_state_stays_until_all_is_loaded() -> None:
+    """A reader never sees one map as it is now, and another as it was."""
+    member = Member(history_changes_max=1)
+    member.write(b"1", X, Y)
+    client = following(member)
+    for value in (b"2", b"3", b"4"):
+        member.write(value, X, Y)
+    client.answer(member)
+    assert client.copies.reloads == 1
+    assert client.shown == {X: b"1", Y: b"1"}
+    client.now += AGAIN_MS
+    client.copies.tick(client.now)
+    first, second = client.asked
+    client.asked = [first]
+    client.answer(member)
+    assert client.shown == {X: b"1", Y: b"1"}
+    client.asked.append(second)
+    client.answer(member)
+    assert client.shown == {X: b"4", Y: b"4"}
+
+
+def test_a_slower_member_does_not_take_the_copy_back() -> None:
+    """Not while it follows, and not when it loads all anew."""
+    member = Member(history_changes_max=1)
+    member.write(b"1", X, Y)
+    slow = member.copy()
+    member.write(b"2", X, Y)
+    client = following(slow)
+    client.answer(member)
+    assert client.shown == {X: b"2", Y: b"2"}
+    for value in (b"3", b"4"):
+        member.write(value, X, Y)
+    client.answer(member)
+    client.now += AGAIN_MS
+    client.copies.tick(client.now)
+    client.answer(slow)
+    assert client.shown == {X: b"2", Y: b"2"}
+    client.answer(member)
+    assert client.shown == {X: b"4", Y: b"4"}
+
+
+def test_only_the_map_that_has_lost_changes_is_loaded_anew() -> None:
+    """That is logged. It is shown although it has no history and never rests: the others come to its revision."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    member.run(member.session, Maps.keep_history.encode(X, 0, None))
+    member.write(b"2", X, Y)
+    client.answer(member)
+    assert [event.name for event in client.out.events] == ["copy.reloaded"]
+    client.copies.tick(client.now + AGAIN_MS)
+    (load,) = client.asked
+    client.asked.clear()
+    client.end(load, member.machine.query(load.body))
+    member.write(b"3", X, Y)
+    client.answer(member)
+    assert client.shown == {X: b"2", Y: b"2"}
+
+
+def test_a_first_read_has_the_earlier_writes_of_its_process() -> None:
+    member = Member()
+    member.write(b"1", X)
+    slow, client = member.copy(), Client()
+    client.copies.maps.note_write(member.write(b"2", X))
+    request = client.ask(X)
+    client.answer(slow)
+    assert client.result(request) is None
+    client.answer(member)
+    assert client.result(request) == b"2"
+
+
+def test_a_scan_is_of_one_revision_or_fails() -> None:
+    """Its cursor outlives a change at a much later date. Without the cursor, the scan must begin again."""
+    member = Member()
+    member.run(member.session, Maps.update.encode(X, {b"a": b"1", b"k": b"1"}))
+    client = Client()
+    client.ask(X)
+    client.answer(member)
+    ask = client.copies.maps.machine.query
+    revision, *_ = commands.decode_reply(ask(Maps.scan.encode(X, limit_bytes=1)))
+    member.now_ms += 3_600_000
+    member.write(b"2", X)
+    client.answer(member)
+    second_page = Maps.scan.encode(X, b"b", revision=revision)
+    assert commands.decode_reply(ask(second_page)) == [revision, False, [b"k", b"1"]]
+    client.copies.maps.close_cursors()
+    assert isinstance(commands.error_reply(ask(second_page)), RevisionCompacted)
+
+
+def test_the_application_does_not_wait_for_ever() -> None:
+    """An overloaded member is asked again. The application's read ends at its deadline, and too many are refused."""
+    member = Member()
+    client = Client()
+    request = client.ask(X)
+    (load,) = client.asked
+    client.asked.clear()
+    client.end(load, commands.encode_error(Overloaded("later")))
+    assert (client.asked, [event.name for event in client.out.events]) == ([], ["copy.stalled"])
+    client.now += AGAIN_MS
+    client.copies.tick(client.now)
+    assert len(client.asked) == 1
+    client.now = request.deadline_ms
+    client.copies.tick(client.now)
+    with pytest.raises(NoQuorum):
+        client.result(request)
+    many = [client.ask(X) for _ in range(11)]
+    with pytest.raises(Overloaded):
+        client.result(many[-1])
+    client.answer(member)
+    assert client.shown == {}
+
+
+def test_a_reader_never_sees_a_part_of_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread may look after each key that changes. It must find the copy marked until all have changed."""
+    member = Member()
+    member.write(b"1", X, Y)
+    client = following(member)
+    member.write(b"2", X, Y)
+    put, marks = BytesTable.put, []
+
+    def put_and_look(table: BytesTable, key: bytes, value: bytes) -> None:
+        put(table, key, value)
+        marks.append(client.copies.maps.context.is_readable)
+
+    monkeypatch.setattr(BytesTable, "put", put_and_look)
+    client.answer(member)
+    assert marks == [False, False]
+    assert client.shown == {X: b"2", Y: b"2"}
+
+
+def test_the_newest_write_is_kept_when_another_write_interrupts_its_recording() -> None:
+    maps = Client().copies.maps
+    interruptions = [9]
+
+    class Interrupted(int):
+        def __gt__(self, other: int) -> bool:
+            if interruptions:
+                maps.note_write(interruptions.pop())
+            return int(self) > other
+
+        def __lt__(self, other: int) -> bool:
+            return not self > other
+
+    maps.note_write(Interrupted(5))
+    assert maps.written == 9

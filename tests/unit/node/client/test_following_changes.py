@@ -1,0 +1,212 @@
+"""A watch and a client's copy against plain dicts, through clears, compaction, large entries and changes of member."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from coordlib.api.maps.watches import MapFeed
+from coordlib.config.model import Tuning
+from coordlib.errors import RevisionCompacted
+from coordlib.machine import Limits
+from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.machine.transactions import Transactions
+from coordlib.node.client.copies import Copies
+from coordlib.node.client.local_queries import LocalClient
+from coordlib.node.effects import Effects
+from coordlib.node.member.local_queries import LocalService
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.operations.request import OpGen, Request, start, wake_all
+from coordlib.wire.messages import RequestKind
+from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.scripted_log import Log
+
+NAMES = (b"a", b"b", b"c")
+KEYS = [b"%d" % number for number in range(10)]
+SPANS = ((b"", None), (b"2", b"5"), (b"9", b"9\0"))
+LIMITS = Limits(history_changes_max=12, update_pairs_max=7)
+
+State = dict[bytes, dict[bytes, bytes]]
+
+
+class Member:
+    """It applies the log when the test says so."""
+
+    def __init__(self) -> None:
+        self.machine, log = Driver(LIMITS).machine, Log()
+        log.elect("n1")
+        self.service = LocalService(Tuning(), log, self.machine, WorkScheduler("n1", Tuning(), lambda: 0))
+
+
+class Scene:
+    """
+    A log, three members that lag behind it, and a client with watches and a copy.
+
+    Attributes:
+        past: The model: the maps at each revision.
+        seen: How often each situation has occurred.
+    """
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.now = 0
+        self.leader = Driver(LIMITS)
+        self.session = self.leader.open()
+        self.past: list[State] = [{name: {} for name in NAMES}] * 2
+        self.members = {name: Member() for name in ("n1", "n2", "n3")}
+        self.out = Effects(0)
+        self.local = LocalClient(self.out, Tuning())
+        self.local.choose(self.members, "", "", self.now)
+        self.copies = Copies(self.out, self.local, 100)
+        self.shown = 0
+        self.seen = Counter[str]()
+        self.feeds: list[MapFeed] = []
+        for span in SPANS:
+            node: Any = SimpleNamespace(clock=self.clock, request_timeout_ms=10**9)
+            self.feeds.append(MapFeed(node, NAMES[0], span, 0))
+            start(self, self.watch_gen(self.feeds[-1]))
+
+    def clock(self) -> int:
+        return self.now
+
+    def submit(self, request: Request) -> None:
+        self.local.submit(request, self.now)
+
+    def part(self, feed: MapFeed) -> dict[bytes, bytes]:
+        first, end = feed.span
+        whole = self.past[feed.since][feed.name]
+        return {key: value for key, value in whole.items() if first <= key and (end is None or key < end)}
+
+    def watch_gen(self, feed: MapFeed) -> OpGen[None]:
+        """The changes lead from the model at one revision to that at the next. Otherwise the watch says that some are lost."""
+        mirror: dict[bytes, bytes] = {}
+        while True:
+            before = feed.since
+            try:
+                changes = yield from feed.fetch_gen()
+            except RevisionCompacted:
+                self.seen["a watch has lost changes"] += 1
+                feed.move_to(self.leader.index)
+                mirror = self.part(feed)
+                continue
+            self.seen["a page ends within an entry"] += bool(feed._partial)
+            for _, revision, _, key, new, old in changes:
+                assert before < revision <= feed.since
+                assert mirror.pop(key, None) == (old and old[VALUE_AT:])
+                if new is not None:
+                    mirror[key] = new[VALUE_AT:]
+            assert mirror == self.part(feed)
+            told = {(revision, key) for _, revision, _, key, _, _ in changes}
+            assert len(told) == len(changes)
+
+    def write(self) -> None:
+        rng, name = self.rng, self.rng.choice(NAMES)
+        state = {name: dict(table) for name, table in self.past[-1].items()}
+        if rng.random() < 0.1:
+            self.seen["a large clear"] += len(state[name]) > LIMITS.update_pairs_max
+            state[name], command = {}, Maps.clear.encode(name)
+        else:
+            writes = []
+            for key in rng.sample(KEYS, rng.choice((1, 1, 2, 9))):
+                name = name if rng.random() < 0.7 else rng.choice(NAMES)
+                if rng.random() < 0.15:
+                    state[name].pop(key, None)
+                    writes.append(Maps.delete_key.part(name, key))
+                else:
+                    state[name][key] = rng.randbytes(rng.randrange(4, 60))
+                    writes.append(Maps.put_key.part(name, key, state[name][key]))
+            command = Transactions.decide.encode(b"", writes=writes)
+        self.leader.run(self.session, command, acknowledged=self.leader.sequences.get(self.session, 0))
+        self.past.append(state)
+
+    def catch_up(self, member: Member, *, by_snapshot: bool = False) -> None:
+        if by_snapshot:
+            restore(snapshot(self.leader.machine), member.machine)
+        for index, data in self.leader.log[member.machine.applied_index :]:
+            member.machine.apply(index, data)
+        member.service.settle(is_restored=by_snapshot)
+
+    def exchange(self, elapsed_ms: int) -> None:
+        """One round trip. The copy shows all of its maps at one revision, which never falls."""
+        self.now += elapsed_ms
+        assert self.local.member is not None
+        queries, self.local.outgoing = self.local.outgoing, []
+        for query in queries:
+            self.members[self.local.member].service.ask(b"c1", query, self.now)
+        for source, member in self.members.items():
+            member.service.tick(self.now)
+            for reply in member.service.replies.pop(b"c1", []):
+                self.local.receive(source, reply, self.now)
+        self.local.tick(self.now)
+        self.copies.tick(self.now)
+        ended, self.out.completed = self.out.completed, []
+        wake_all(ended)
+        maps = self.copies.maps
+        assert maps.context.index >= self.shown
+        self.shown = maps.context.index
+        for name in self.copies._shown:
+            records = {key: maps.peek(name, key) for key in KEYS}
+            found = {key: record[VALUE_AT:] for key, record in records.items() if record is not None}
+            assert found == self.past[self.shown][name]
+
+    def read(self, name: bytes) -> None:
+        revision = self.rng.choice((0, self.leader.index))
+        request = Request(RequestKind.COPY_QUERY, Maps.size.encode(name), self.now + 500, sequence=revision)
+        self.copies.read(request, self.now)
+
+    def step(self) -> None:
+        chance, member = self.rng.random(), self.rng.choice(list(self.members.values()))
+        if chance < 0.15:
+            self.write()
+        elif chance < 0.45:
+            self.catch_up(member, by_snapshot=chance < 0.16)
+        elif chance < 0.47:
+            self.read(self.rng.choice(NAMES))
+        elif chance < 0.52:
+            self.local.choose(self.rng.sample(list(self.members), 2), "", "", self.now)
+        else:
+            self.exchange(self.rng.choice((1, 1, 1, 300)))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """At the end, all have reached the last revision."""
+    monkeypatch.setattr("coordlib.machine.maps.PAGE_BYTES_MAX", 200)
+    monkeypatch.setattr("coordlib.machine.maps._TOPICS_MAX", 1 + seed % 3)
+    scene = Scene(seed)
+    for _ in range(1200):
+        scene.step()
+    for member in scene.members.values():
+        scene.catch_up(member)
+    for _ in range(50):
+        scene.exchange(300)
+    assert {scene.shown, *[feed.since for feed in scene.feeds]} == {scene.leader.index}
+    assert scene.copies._shown == set(NAMES)
+    assert scene.copies.reloads and len(+scene.seen) == 3
+
+
+def test_a_copy_shows_several_maps_without_history_that_change_all_the_time() -> None:
+    """They are first loaded at different revisions, and neither can follow the log to that of the other."""
+    scene = Scene(0)
+
+    def run(command: bytes, state: State) -> None:
+        scene.leader.run(scene.session, command, acknowledged=scene.leader.sequences.get(scene.session, 0))
+        scene.past.append(state)
+
+    for name in NAMES:
+        run(Maps.keep_history.encode(name, 0, None), scene.past[-1])
+    for number in range(60):
+        for name in NAMES:
+            value = b"%d" % scene.leader.index
+            run(Maps.put.encode(name, KEYS[0], value), scene.past[-1] | {name: {KEYS[0]: value}})
+        for member in scene.members.values():
+            scene.catch_up(member)
+        if number < len(NAMES):
+            scene.read(NAMES[number])
+        scene.exchange(100)
+    assert scene.copies._shown == set(NAMES)
+    assert scene.shown > scene.leader.index // 2

@@ -1,0 +1,228 @@
+"""A client and its members, also if it cannot reach them all. In simulated time, on a cluster of three."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import coordlib
+from coordlib import cbor
+from coordlib.api.maps.map import _MapBase
+from coordlib.errors import NoQuorum
+from coordlib.node.client.kernel import DETOUR_MS
+from coordlib.node.client.session import RESEND_MS
+from coordlib.operations.request import Request
+from coordlib.testing import Simulation
+from coordlib.testing.simulation.processes import ImpatientNode
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, RequestKind
+from coordlib.wire.transport import RouteEnded
+from tests.simulation.locks import acquire_gen
+from tests.support.harnesses.node import all_work, leader_of, make_kernel, run, running, separate
+
+SESSION_TTL = 2.0
+
+
+class Members:
+    """A simulation with a leader, and a client that reaches only the followers that `let_reach` names."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self.sim = sim
+        self.world = world = sim.world
+        sim.run_until(lambda: all_work(world), seconds=15)
+        assert world.leader is not None
+        self.leader = world.leader.name
+        self.followers = [name for name in world.members if name != self.leader]
+
+    def let_reach(self, client: str, *names: str) -> None:
+        separate(self.world, client, *(name for name in self.world.members if name not in names))
+        self.world.start_client(client, [self.world.members[name] for name in names])
+
+
+def count(cluster: coordlib.Cluster, seen: list[int], seconds: int) -> None:
+    """Write, read and count each second, under one grant that must last."""
+    numbers, hits = cluster.map("numbers"), cluster.counter("hits")
+    with cluster.lock("door", timeout=60) as grant:
+        for number in range(seconds):
+            numbers.put("last", number, guard=grant)
+            assert numbers["last"] == number
+            seen.append(hits.add(1))
+            time.sleep(1)
+        grant.ensure_held()
+
+
+def test_a_client_that_reaches_only_a_follower_can_do_everything() -> None:
+    """The follower passes on its commands, reads, keep-alives, and the wait for a lock that another client holds."""
+    with Simulation(1, session_ttl=SESSION_TTL) as sim:
+        members = Members(sim)
+        seen: list[int] = []
+        for client, name in zip(("c1", "c2"), members.followers, strict=True):
+            members.let_reach(client, name)
+            sim.start(client, count, seen, 6)
+        sim.run_until(lambda: all(a.is_done for a in sim.applications.values()), seconds=14)
+        assert seen == list(range(1, 13))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_session_behind_a_follower_survives_the_leader(seed: int) -> None:
+    """The follower passes requests on to the next leader, or becomes the leader itself."""
+    with Simulation(seed, session_ttl=SESSION_TTL) as sim:
+        members = Members(sim)
+        members.let_reach("c1", members.followers[0])
+        seen: list[int] = []
+        application = sim.start("c1", count, seen, 8)
+        sim.run_until(lambda: len(seen) == 3, seconds=6)
+        sim.crash(members.leader)
+        sim.run_until(lambda: application.is_done, seconds=9)
+        assert seen == list(range(1, 9))
+
+
+def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
+    """Even if it waits for nothing but its next keep-alive. It asks each member that it reaches, in turn."""
+    with Simulation(1, session_ttl=SESSION_TTL) as sim:
+        members = Members(sim)
+        members.let_reach("c1", *members.followers)
+
+        def hold(cluster: coordlib.Cluster) -> None:
+            with cluster.lock("door") as grant:
+                time.sleep(10)
+                grant.ensure_held()
+
+        application = sim.start("c1", hold)
+        sim.run(2)
+        lost = sim.world.up_clients[0].kernel.session.leader
+        assert lost in members.followers
+        separate(sim.world, lost, *sim.world.members)
+        sim.run_until(lambda: application.is_done, seconds=9)
+
+
+@pytest.fixture
+def client() -> Iterator[Any]:
+    """A client with a session, in a cluster whose only member is n1."""
+    with Simulation(1, members=1) as sim:
+        client = sim.world.start_client("c1", list(sim.world.members.values()))
+        sim.run_until(lambda: client.kernel.has_usable_leader, seconds=15)
+        yield client
+
+
+def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -> None:
+    """Its watches and copies would wait there for revisions of the former cluster, and look fresh."""
+    kernel = client.kernel
+    kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
+    assert kernel.connected == []
+    assert "belongs to another cluster" in str(kernel.out.events)
+
+
+def test_a_client_takes_no_answer_from_another_cluster(client: Any) -> None:
+    """It has asked as soon as it was connected. The answer would put foreign changes into its watches."""
+    kernel, query = client.kernel, Request(RequestKind.LOCAL_QUERY, b"question")
+    kernel.submit(query, client.clock())
+    answer = LocalReply(kernel.local.outgoing[-1].number, cbor.encode((0,)))
+    kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
+    kernel.peer_messages("n1", [(0, answer)], client.clock())
+    assert query.reply is None
+
+
+def test_a_member_runs_no_command_for_a_client_of_another_cluster(client: Any) -> None:
+    """It would run in the session of a stranger that has the same number."""
+    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+    client.kernel.cluster_uuid = b"x" * 16
+    client.kernel.peer_down("n1")
+    client.kernel.peer_up("n1", 0, client.clock())
+    with pytest.raises(coordlib.CommitTimeout):
+        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 2, None))
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with running(5) as world:
+        yield world
+
+
+def test_a_client_goes_around_a_silent_leader_and_returns_later(world: World) -> None:
+    """Its connection stays open, and the other members hear the leader."""
+    client, leader = world.start_client("c1"), leader_of(world)
+    world.run(500)
+    pairs = [(leader.name, "c1"), ("c1", leader.name)]
+    world.hold_all(pairs)
+    began = world.now
+    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+    assert world.now - began < 2 * RESEND_MS
+    world.release_all(pairs)
+    assert not world.run(DETOUR_MS // 2, lambda: client.kernel.session.leader == leader.name)
+    assert world.run(DETOUR_MS, lambda: client.kernel.session.leader == leader.name)
+
+
+def test_a_leader_serves_the_watches_of_its_first_clients_only(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = leader_of(world)
+    monkeypatch.setattr("coordlib.node.member.kernel.FEW_CLIENTS_MAX", len(leader.kernel._clients) + 1)
+    asked = []
+    for name in ("c1", "c2"):
+        client = world.start_client(name, list(world.members.values()))
+        world.run(1000)
+        asked.append(client.kernel.local.member)
+    assert asked[0] == leader.name
+    assert asked[1] not in (None, leader.name)
+
+
+def test_a_wait_for_a_lock_is_no_silence(world: World) -> None:
+    holder, waiter = world.start_client("c1"), world.start_client("c2")
+    run(holder, acquire_gen(holder, "door", 5))
+    waiter.start_operation(acquire_gen(waiter, "door", None))
+    world.run(500)
+    assert not world.run(5 * RESEND_MS, lambda: waiter.kernel.session.leader != leader_of(world).name)
+
+
+def test_a_command_is_not_sent_while_no_member_knows_a_leader(world: World) -> None:
+    """So its timeout is definite. A later one is sent as soon as there is a leader."""
+    client = world.start_client("c1")
+    world.run(500)
+    down = world.up_members[:2]
+    for member in down:
+        member.kill()
+    world.run(2000)
+    with pytest.raises(NoQuorum, match="never sent"):
+        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 1, None))
+    world.start_member(down[0].name)
+    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+
+
+def test_a_member_forgets_a_client_whose_route_has_ended(world: World) -> None:
+    world.start_client("c1")
+    world.run(500)
+    member = leader_of(world)
+    (route,) = member.kernel._clients
+    member._links.receive([RouteEnded(0, route), RouteEnded(0, b"unknown")], member.clock())
+    assert member.kernel.status(member.clock())["clients"] == 0
+
+
+def test_a_log_line_goes_to_exactly_one_client_of_the_host() -> None:
+    """The oldest one. Clients of other hosts get none."""
+    kernel, line = make_kernel(1), LogLine(30, "text", b"\xa0")
+    for route, is_here in ((b"far", False), (b"first", True), (b"second", True)):
+        kernel.client_attached(route, "client")
+        kernel.client_messages(route, [(0, ClientInfo(b"", 0, "", is_here))], 0)
+    for route in (b"first", b"second"):
+        kernel.out.client_sends.clear()
+        kernel.forward_log(line)
+        assert kernel.out.client_sends == {route: [(0, line)]}
+        kernel.client_gone(route)
+    assert not kernel.has_log_reader
+
+
+def test_log_lines_wait_for_an_application_of_the_host(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    member = leader_of(world)
+    member.forward_log(LogLine(30, "the disk is slow", b"\xa0"))
+    world.start_client("c1")
+    world.run(500)
+    assert "the disk is slow" not in caplog.messages
+    world.application(member.name)
+    world.run(500)
+    assert caplog.messages.count("the disk is slow") == 1

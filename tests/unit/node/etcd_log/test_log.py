@@ -1,0 +1,542 @@
+"""What only a log in etcd has to withstand, on the simulated etcd. test_ordered_log.py has the contract of all logs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+from coordlib.api.admin.operating import transfer_gen
+from coordlib.api.base import ask_gen
+from coordlib.api.maps.map import _MapBase
+from coordlib.config.model import Tuning
+from coordlib.errors import (
+    CommitTimeout,
+    Overloaded,
+    QuotaExceeded,
+    StorageCorrupt,
+    UpgradeNeeded,
+    UsageError,
+)
+from coordlib.machine.features import Feature
+from coordlib.machine.locks import Locks
+from coordlib.machine.members import MemberRegistry
+from coordlib.machine.streams import ANY, Streams
+from coordlib.node.etcd_log.keyring import Keyring
+from coordlib.node.etcd_log.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
+from coordlib.node.etcd_log.records import Backlog, Records
+from coordlib.node.etcd_log.releases import release_warning
+from coordlib.node.etcd_log.requests import DeleteOp, PutOp, Txn
+from coordlib.operations.request import Request
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation import plain
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.world import World
+from coordlib.wire.keys import ClusterKeys, generate_secret
+from coordlib.wire.messages import CallStatus, RequestKind
+from tests.simulation.campaign.workloads.eventual_maps import _Map, _Node
+from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
+from tests.simulation.locks import acquire_gen
+from tests.support.harnesses.node import ask, client_on, run
+
+
+class Fleet(World):
+    """Each member has a new name and a new endpoint."""
+
+    etcd: SimulatedEtcd
+
+    def __init__(self) -> None:
+        super().__init__(1, members=0)
+        self.etcd = SimulatedEtcd(self)
+
+    def launch(self, *secrets: str, endpoint: str = "") -> MemberProcess:
+        if secrets:
+            self.etcd.keys = ClusterKeys.from_secrets(secrets, plain.CLUSTER)
+        name = f"n{len(self.members) + 1}"
+        self.members[name], self.disks[name] = endpoint or f"memory://{name}", SimulatedFileSystem()
+        member = self.start_member(name)
+        self.until(lambda: member.kernel.has_usable_leader or not member.is_up)
+        return member
+
+    def until(self, condition: Callable[[], bool]) -> None:
+        assert self.run(20_000, condition)
+
+    def put(self, process: Process, value: Any, key: str = "key") -> None:
+        run(process, _MapBase(client_on(process), "map")._put_gen(key, value, None))
+
+    def get(self, process: Process) -> Any:
+        return run(process, _MapBase(client_on(process), "map")._get_gen("key", None))
+
+    def close(self, member: MemberProcess) -> None:
+        member.leave()
+        assert self.run(1000, lambda: not member.is_up)
+
+    def stored(self, prefix: bytes) -> list[bytes]:
+        return sorted(key for key in self.etcd.values if key.startswith(prefix))
+
+    def restore(self, values: dict[bytes, bytes]) -> None:
+        """Replace all keys behind the back of the watches."""
+        self.etcd.compact()
+        self.etcd.carry_out(Txn((), (DeleteOp(b"a", b"z"),)))
+        self.etcd.carry_out(Txn((), tuple(map(PutOp, values, values.values()))))
+
+
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
+    with Fleet() as fleet:
+        yield fleet
+
+
+def eventual(process: Any) -> _Map:
+    """The map in the replica of this very process."""
+    node: Any = _Node(process)
+    return _Map(node, "presence", "last-writer-wins")
+
+
+def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
+    eventual(client).update(values)
+    run(client, eventual(client)._flush_gen(-1))
+
+
+# -- members
+
+
+def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
+    """A client that knows one address, as that of a Service, even keeps its lock."""
+    first = fleet.launch(endpoint="memory://service")
+    client = fleet.start_client("c1", ["memory://service"])
+    grant = run(client, acquire_gen(client, "lock", 5))
+    fleet.put(client, 1)
+    flush(fleet, first.application, ann=7)
+    first.crash()
+    second = fleet.launch()
+    assert eventual(second)["ann"] == 7
+    fleet.launch(endpoint="memory://service")
+    assert fleet.get(client) == 1
+    assert not grant.lost
+    assert run(second, acquire_gen(second.application, "other", 5)).token > grant.token
+
+
+def test_a_member_that_closes_keeps_its_lease_until_its_calls_are_answered(fleet: Fleet) -> None:
+    leader, _ = fleet.launch(), fleet.launch()
+    host, caller = fleet.start_client("c1"), fleet.start_client("c2")
+    host.set_call_handler(lambda inbound: fleet.after(8000, host.answer, inbound, CallStatus.OK, b"answer"))
+    fleet.run(2000)
+    call = Request(RequestKind.CALL, b"question", caller.clock() + 10_000, target=host.kernel.session.id)
+    caller.submit(call)
+    fleet.until(lambda: leader.kernel.calls.sizes["forwards"] == 1)
+    leader.leave(11_000)
+    fleet.until(lambda: not leader.is_up)
+    assert call.reply == b"answer"
+    fleet.run(100)
+    assert leader.name not in caller.kernel.wanted_endpoints
+
+
+def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
+    members = [fleet.launch() for _ in range(3)]
+    for member in members:
+        eventual(member)[member.name] = 1
+        member.leave()
+    assert fleet.run(1500, lambda: not fleet.up_members)
+    assert fleet.stored(b"members/") == fleet.stored(LEADER) == []
+    assert dict(eventual(fleet.launch())) == {"n1": 1, "n2": 1, "n3": 1}
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_the_last_member_saves_the_writes_of_others(fleet: Fleet, is_client: bool) -> None:
+    leader, follower = fleet.launch(), fleet.launch()
+    writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader.application
+    flush(fleet, writer, ann=1)  # the leader saves the next one only after a pause
+    eventual(writer)["ann"] = 2
+    fleet.until(lambda: eventual(follower).get("ann") == 2)
+    leader.crash()
+    writer.crash()
+    follower.leave(5000)
+    fleet.until(lambda: not follower.is_up)
+    assert eventual(fleet.launch())["ann"] == 2
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_flush_ends_when_etcd_has_the_writes(fleet: Fleet, count: int) -> None:
+    """The last member is the leader, or a follower."""
+    members = [fleet.launch() for _ in range(count)]
+    client = members[-1].application
+    for value in range(3):  # the leader saves the first one at once
+        flush(fleet, client, ann=value)
+    for process in (client, *members):
+        process.crash()
+    assert eventual(fleet.launch())["ann"] == 2
+
+
+@pytest.mark.parametrize("fault", ["down_until_ms", "full_until_ms"])
+def test_a_flush_raises_while_etcd_takes_nothing(fleet: Fleet, fault: str) -> None:
+    client = [fleet.launch(), fleet.launch()][0].application
+    setattr(fleet.etcd, fault, fleet.now + client.request_timeout_ms + 1000)
+    with pytest.raises(CommitTimeout, match="not on a disk yet"):
+        flush(fleet, client, ann=1)
+    flush(fleet, client)
+
+
+def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet: Fleet) -> None:
+    member = fleet.launch()
+    fleet.etcd.down_until_ms = fleet.now + 10_000
+    eventual(member)["ann"] = 1
+    member.leave()
+    fleet.until(lambda: not member.is_up)
+    assert "unflushed writes may be lost" in str(member.events[-1])
+
+
+@pytest.mark.slow
+def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
+    members = [fleet.launch() for _ in range(17)]
+    fleet.close(members[0])
+    records, _ = run(
+        members[-1], ask_gen(members[-1].application, RequestKind.QUERY, MemberRegistry.member_list.encode())
+    )
+    assert {record[0] for record in records} == {member.name for member in members[1:]}
+
+
+def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
+    first = fleet.launch()
+    client = fleet.start_client("c1", ["memory://n1", "memory://elsewhere"])
+    fleet.members["n1"] = "memory://elsewhere"
+    second = EtcdProcess(fleet, "n1", fleet.etcd)
+    assert not fleet.run(5000, lambda: second.kernel.has_usable_leader)
+    assert "memory://n1 has the name 'n1'" in second.kernel.log.problems()[0]
+    fleet.put(client, 1)
+    first.kill()
+    assert fleet.get(client) == 1
+    assert second.is_leader
+
+
+def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
+    first, _, third = (fleet.launch() for _ in range(3))
+    run(first, transfer_gen(first.application, third.name))
+    assert fleet.leader is third
+    fleet.tuning = Tuning(priority=2)
+    best = fleet.launch()
+    fleet.until(lambda: best.is_leader)
+
+
+def test_a_leader_that_reaches_only_etcd_hands_over(fleet: Fleet) -> None:
+    first, second, _ = (fleet.launch() for _ in range(3))
+    fleet.isolate(first.name)
+    fleet.put(second, 1)
+
+
+def test_changes_of_members_are_refused_in_words(fleet: Fleet) -> None:
+    with pytest.raises(UsageError, match="Start or stop a process"):
+        ask(fleet.launch(), RequestKind.COMMAND, MemberRegistry.request.encode((), ["n1"], (), ()))
+
+
+def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
+    leader, older = fleet.launch(), fleet.launch()
+    profiles = older.kernel.profiles
+    profiles.own = profiles.own._replace(
+        features=tuple(set(profiles.own.features) - {(0, Locks.tidy.number)})
+    )
+    profiles.set_fit(False)  # so that it tells the leader
+    fleet.run(1000)
+    with pytest.raises(UpgradeNeeded, match=older.name):
+        leader.service.check_known(Locks.tidy.encode())
+    fleet.close(older)
+    fleet.run(1000)
+    leader.service.check_known(Locks.tidy.encode())
+
+
+# -- sizes
+
+
+def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
+    member = fleet.launch()
+    fleet.put(member, 0)  # the session is open
+    revision = fleet.etcd.revision
+    puts = [
+        member.application.start_operation(_MapBase(member.application, "map")._put_gen(str(n), n, None))
+        for n in range(64)
+    ]
+    fleet.until(lambda: all(put.is_done for put in puts))
+    assert fleet.etcd.revision == revision + 1
+    member.application.start_operation(
+        _MapBase(member.application, "map")._put_gen("first of the next batch", 1, None)
+    )
+    fleet.run(0)
+    fleet.put(member, 1)
+    assert fleet.etcd.revision == revision + 2
+
+
+def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet: Fleet) -> None:
+    first, second = fleet.launch(), fleet.launch()
+    fleet.put(first, b"1" * 1_000_000)
+    assert max(map(len, fleet.etcd.values.values())) < 300_000
+    tail = fleet.etcd.values[TAIL]
+    first.application.start_operation(
+        _MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000, None)
+    )
+    fleet.until(lambda: fleet.etcd.values[TAIL] != tail)
+    first.kill()
+    assert fleet.get(second) == b"1" * 1_000_000
+
+
+def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20)
+    member = fleet.launch()
+    for number in range(110):
+        fleet.put(member, number)
+    assert len(fleet.stored(b"state/")) == 2
+    assert 20 <= len(fleet.stored(RECORDS)) <= 40
+    assert fleet.get(fleet.launch()) == 109
+
+
+def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: Fleet) -> None:
+    keyring = Keyring(fleet.etcd.keys, os.urandom)
+    keyring.read(keyring.first(b"id"))
+    writer, reader, backlog = Records(keyring), Records(keyring), Backlog(0, 1000)
+    for batch in ([b"1"], [b"2", b"3", b"4"]):
+        for data in batch:
+            backlog.add(data)
+        record = writer.seal(1, *backlog.next_piece())
+        assert writer.take(record)
+        backlog.written()
+    reader.restart(3, *writer.end_before(3))
+    assert reader.take(record)
+    assert [(entry.index, entry.data) for entry in reader.committed] == [(4, b"4")]
+
+
+def test_a_large_state_is_not_saved_for_a_few_small_writes(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.node.member.group.SMALL_STATE_BYTES", 10_000)
+    fleet.tuning = Tuning(snapshot_entries=20)
+    member = fleet.launch()
+    fleet.put(member, bytes(100_000), "large")
+    for number in range(70):
+        fleet.put(member, number)
+    assert len(fleet.stored(b"state/")) == 1
+
+
+def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> None:
+    member = fleet.launch()
+    for number in range(330):
+        flush(fleet, member.application, ann=number)
+    assert len(fleet.stored(b"replica/")) < 210
+    member.crash()
+    assert eventual(fleet.launch())["ann"] == 329
+
+
+def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(eventual_memory_ms=80_000)
+    member = fleet.launch()
+    eventual(member).update(ann=1, bob=1)
+    fleet.run(100)  # a deletion from the very moment of a checkpoint is remembered twice as long
+    del eventual(member)["ann"]
+    sizes = []
+    for _ in range(15):
+        fleet.close(member)
+        member = fleet.launch()
+        fleet.run(8000)
+        sizes.append(member.replica.deleted_bytes)
+    assert sizes[0] == sizes[8] > sizes[-1]
+    assert dict(eventual(member)) == {"bob": 1}
+
+
+def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(eventual_memory_ms=4000)
+    first, client = fleet.launch(), fleet.start_client("c1")
+    eventual(client)["ann"] = 1
+    fleet.until(lambda: client.replica.horizon_ms > 0)
+    fleet.etcd.full_until_ms = fleet.now + 5000
+    fleet.run(5000)
+    first.kill()
+    fleet.tuning = Tuning()
+    eventual(fleet.launch(endpoint="memory://n1"))["bob"] = 1
+    fleet.until(lambda: "bob" in eventual(client))
+
+
+# -- secrets, and other writers
+
+
+def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
+    old, new = generate_secret(os.urandom), generate_secret(os.urandom)
+    running = fleet.launch(old)
+    thief = Keyring(fleet.etcd.keys, bytes)
+    thief.read(fleet.etcd.values[CLUSTER])
+    fleet.put(running, "confidential")
+    assert not any(b"confidential" in value for value in fleet.etcd.values.values())
+    assert "another secret" in str(fleet.launch(new).fatal)
+    for secrets in ((new, old), (new,)):
+        before, running = running, fleet.launch(*secrets)
+        fleet.until(partial(before.kernel.can_reach, running.name))
+        run(before, transfer_gen(before.application, running.name))
+        assert fleet.get(before) == "confidential"
+        fleet.close(before)
+    fleet.run(1000)
+    assert "another secret" in str(fleet.launch(old).fatal)
+    assert fleet.get(fleet.launch(new)) == "confidential"
+    last = fleet.stored(RECORDS)[-1]
+    with pytest.raises(StorageCorrupt):
+        thief.open(last, fleet.etcd.values[last])
+
+
+@pytest.mark.parametrize("key", [CLUSTER, TAIL, record_key(2), b"replica"])
+@pytest.mark.parametrize("damage", ["changed", "copied", "deleted"])
+def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str) -> None:
+    member = fleet.launch()
+    fleet.put(member, 1)
+    flush(fleet, member.application, ann=1)
+    fleet.close(member)
+    values, key = dict(fleet.etcd.values), fleet.stored(key)[-1]
+    value = values.pop(key)
+    if damage != "deleted":
+        values[key] = value[:-1] + bytes([value[-1] ^ 1]) if damage == "changed" else values[record_key(1)]
+    fleet.restore(values)
+    assert "etcd" in str(fleet.launch().fatal)
+
+
+@pytest.mark.parametrize("value", [b"", b"hello"])
+@pytest.mark.parametrize(
+    "key", [b"hello", LEADER, b"members/\xff", b"members/n1", b"members/n3", b"records/!", b"state/!", None]
+)
+def test_a_stray_key_stops_nothing(fleet: Fleet, key: bytes | None, value: bytes) -> None:
+    """It comes before the cluster forms, and again while it runs. None is the key of the next record."""
+
+    def write_stray() -> None:
+        number = Position.decode(fleet.etcd.values.get(TAIL, Position().encode())).number
+        fleet.etcd.carry_out(Txn((), (PutOp(key or record_key(number + 1), value),)))
+
+    fleet.tuning = Tuning(snapshot_entries=5)
+    if key is not None:
+        write_stray()
+    members = [fleet.launch(), fleet.launch()]
+    write_stray()
+    fleet.run(1000)
+    members.append(fleet.launch())
+    for number in range(15):
+        fleet.put(members[1].application, number)
+    assert [fleet.get(member) for member in members] == [14, 14, 14]
+    assert fleet.up_members == members
+
+
+@pytest.mark.parametrize("value", [b"", b"hello"])
+@pytest.mark.parametrize("key", [CLUSTER, TAIL, b"replica", b"state"])
+def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
+    fleet: Fleet, key: bytes, value: bytes
+) -> None:
+    leader, follower = fleet.launch(), fleet.launch()
+    fleet.put(leader, 1)
+    before = fleet.etcd.values.get(key)
+    fleet.etcd.carry_out(Txn((), (PutOp(key, value),)))
+    fleet.run(4000)
+    assert f"the key {key.decode()!r}" in follower.kernel.log.problems()[0]
+    assert fleet.get(follower) == 1
+    fleet.etcd.carry_out(Txn((), (DeleteOp(key) if before is None else PutOp(key, before),)))
+    fleet.close(leader)
+    fleet.put(follower, 2)
+
+
+def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: Fleet) -> None:
+    """The write that meets the quota may still happen. Later ones are refused."""
+    fleet.launch()
+    client = fleet.launch().application
+    grant = run(client, acquire_gen(client, "lock", 5))
+    fleet.put(client, 1)
+    fleet.etcd.full_until_ms = fleet.now + 60_000
+    with pytest.raises(CommitTimeout):
+        fleet.put(client, 2)
+    with pytest.raises(Overloaded, match="nothing was written: etcd is full"):
+        fleet.put(client, 3)
+    fleet.run(2 * client.timing.session_ttl_ms)
+    assert (fleet.get(client), grant.lost) == (1, False)
+    fleet.etcd.heal()
+    fleet.run(1000)
+    assert fleet.get(client) == 2
+    fleet.put(client, 4)
+
+
+@pytest.mark.parametrize("is_wiped", [True, False])
+def test_members_stop_for_good_if_etcd_loses_writes(fleet: Fleet, is_wiped: bool) -> None:
+    members = [fleet.launch(), fleet.launch()]
+    backup = {} if is_wiped else dict(fleet.etcd.values)
+    fleet.put(members[0], 1)
+    fleet.restore(backup)
+    fleet.until(lambda: not fleet.up_members)
+    for member in (*members, fleet.launch()):
+        assert "etcd has lost acknowledged writes" in str(member.fatal)
+
+
+def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Fleet) -> None:
+    fleet.close(fleet.launch())
+    backup, witness = dict(fleet.etcd.values), fleet.launch()
+    witness.pause()
+    fleet.run(100)  # its last requests arrive
+    fleet.restore(backup)
+    fleet.put(fleet.launch(), 1)
+    witness.resume()
+    fleet.until(lambda: not fleet.up_members)
+    assert "backup of etcd was restored" in str(witness.fatal)
+
+
+def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: Fleet) -> None:
+    former = fleet.launch()
+    former.pause()
+    fleet.run(100)  # its last requests arrive
+    fleet.restore({})
+    fresh = fleet.launch()
+    former.resume()
+    fleet.until(lambda: not former.is_up)
+    assert "another one has its prefix" in str(former.fatal)
+    assert CLOSED not in fleet.etcd.values
+    fleet.put(fresh, 1)
+
+
+# -- events
+
+APPEND = Streams.append.encode(b"orders", ANY, [(bytes(16), "Placed", bytes(900), b"")])
+
+
+def test_events_outlive_all_members_and_followers_drop_old_ones(fleet: Fleet) -> None:
+    fleet.tuning = Tuning(snapshot_entries=20, chunk_size_bytes=3000)
+    leader, follower = fleet.launch(), fleet.launch()
+    ask(leader, RequestKind.COMMAND, Streams.retain.encode(30, 0))
+    for _ in range(90):
+        ask(leader, RequestKind.COMMAND, APPEND)
+    _, events = ask(leader, RequestKind.QUERY, Streams.feed.encode())
+    assert len(events) == 30 and record_key(1) not in fleet.stored(RECORDS)
+    fleet.until(lambda: follower.kernel._events.first > 30)
+    leader.crash()
+    follower.crash()
+    assert ask(fleet.launch(), RequestKind.QUERY, Streams.feed.encode())[1] == events
+
+
+@pytest.mark.parametrize(("count", "age_ms"), [(2, 0), (0, 5000)])
+def test_appends_beyond_the_limit_are_refused_until_events_are_dropped(
+    fleet: Fleet, count: int, age_ms: int
+) -> None:
+    fleet.tuning = Tuning(etcd_events_limit=5000)
+    client = fleet.launch().application
+    appends = [client.start_operation(ask_gen(client, RequestKind.COMMAND, APPEND)) for _ in range(8)]
+    fleet.until(lambda: all(append.is_done for append in appends))
+    assert [isinstance(append.error, QuotaExceeded) for append in appends] == [False] * 5 + [True] * 3
+    assert "keep_events()" in str(appends[-1].error)
+    assert run(client, acquire_gen(client, "lock", 5))
+    ask(client, RequestKind.COMMAND, Streams.retain.encode(count, age_ms))
+    fleet.run(2 * age_ms)
+    ask(client, RequestKind.COMMAND, APPEND)
+
+
+def test_the_first_append_is_refused_while_a_member_would_lose_its_events(fleet: Fleet) -> None:
+    leader, older = fleet.launch(), fleet.launch()
+    profile = older.kernel.profiles.own
+    features = tuple(sorted(set(profile.features) - {Feature(0, Streams.introduce.number)}))
+    older.kernel.profiles.own = profile._replace(features=features)
+    fleet.run(2000)
+    with pytest.raises(UpgradeNeeded, match=older.name):
+        ask(leader, RequestKind.COMMAND, APPEND)
+
+
+def test_only_releases_with_known_bugs_get_a_warning() -> None:
+    versions = ["3.4.19", "3.4.20", "3.5.0-rc.1", "3.5.6", "3.5.7", "3.5.21", "3.6.0", "unknown"]
+    assert list(filter(release_warning, versions)) == ["3.4.19", "3.5.0-rc.1", "3.5.6"]

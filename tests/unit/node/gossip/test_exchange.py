@@ -1,0 +1,459 @@
+"""One replica against scripted peers: the moments between two messages. `test_gossip.py` has whole clusters."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from coordlib.config.model import Tuning
+from coordlib.errors import ClusterClosed
+from coordlib.eventual.clock import time_of
+from coordlib.eventual.log import KeyChange, Place
+from coordlib.eventual.replica import Usage
+from coordlib.eventual.strategies import LastWriterWins, Stamp
+from coordlib.node.effects import SaveStates, Source
+from coordlib.node.gossip.client import SILENT_MS, ClientGossip
+from coordlib.node.gossip.exchange import BATCH_MS, ROUND_MS
+from coordlib.node.gossip.horizon import CHECKPOINTS
+from coordlib.node.gossip.member import CLIENT_MS, MemberGossip
+from coordlib.node.gossip.saving import SAVE_AGAIN_MS, SAVE_MS, SavedMaps
+from coordlib.operations.request import Request
+from coordlib.wire.messages import GossipQuery, GossipReply, RequestKind
+from tests.support.replicas import WALL_MS, new_replica
+
+LWW = LastWriterWins()
+MEMORY_MS = 8000
+HORIZON_MS = WALL_MS + MEMORY_MS
+NOTHING, THEIRS = Place(0, 0), Place(2, 9)
+
+
+def run_of(source: Source) -> int:
+    return THEIRS.run if isinstance(source, str) else 3
+
+
+class Node:
+    """It has written these keys, and has asked the members "a" and "b". A client has asked only "b"."""
+
+    def __init__(
+        self, keys: str = "xy", *, is_member: bool = True, quorum: int = 2, saved: SavedMaps | None = None
+    ) -> None:
+        self.now, self.members = 0, ["a", "b"]
+        self.queries: dict[Source, GossipQuery] = {}  # the latest ones that it has sent
+        self.replies: dict[Source, GossipReply] = {}
+        self.out = Mock(send_to=self._send, completed=[], save=None)
+        self.replica = new_replica(1, lambda: self.now)
+        links = Mock(reachable_members=lambda: self.members, can_reach=lambda name: name in self.members)
+        tuning = Tuning(eventual_memory_ms=MEMORY_MS)
+        self.scheduler = Mock()
+        self.gossip: Any = (
+            MemberGossip(
+                links, self.out, self.replica, tuning, self.scheduler, quorum=lambda: quorum, saved=saved
+            )
+            if is_member
+            else ClientGossip(links, self.out, self.replica, tuning)
+        )
+        self.map = self.replica.open("m", LWW.name)
+        self.put(keys)
+        self.run(0)
+
+    def _send(self, source: Source, message: Any) -> None:
+        (self.queries if isinstance(message, GossipQuery) else self.replies)[source] = message
+
+    def put(self, keys: str) -> None:
+        for key in keys:
+            self.replica.write(self.map, key.encode(), lambda _, stamp: LWW.put(b"", stamp, 0))
+
+    def keys(self) -> str:
+        return "".join(sorted(key.decode() for key in self.map.entries if self.map.live(key)))
+
+    def run(self, ms: int) -> None:
+        end = self.now + ms
+        while self.gossip.deadline <= end:
+            self.now = max(self.now, self.gossip.deadline)
+            self.gossip.tick(self.now)
+        self.now = end
+
+    def hear_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
+        """To its latest query. The keys were written at the start."""
+        state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
+        rows = tuple(KeyChange(self.map.id, key.encode(), state) for key in keys)
+        reply = GossipReply(
+            self.queries[source].number, WALL_MS + self.now, 0, 0, THEIRS, True, rows, False, NOTHING, Usage()
+        )
+        self.gossip.receive(source, reply._replace(**fields), self.now)
+
+    def hear_query(self, source: Source, has: int = 0) -> GossipReply | None:
+        """Returns the reply, if it comes soon."""
+        self.gossip.receive(
+            source, GossipQuery(1, 1000, run_of(source), Place(1, has) if has else NOTHING, (), ()), self.now
+        )
+        self.run(BATCH_MS)
+        return self.replies.pop(source, None)
+
+    def save(self, is_durable: bool = True) -> SaveStates:
+        batch: SaveStates = self.out.save
+        self.out.save = None
+        self.gossip.saved(batch, is_durable, self.now)
+        return batch
+
+
+def starting_anew() -> Node:
+    """It was away for too long, and has read a first piece from "a". The key "y" was deleted meanwhile."""
+    node = Node()
+    node.hear_reply("a")
+    assert node.queries["a"].seen
+    node.now += 3 * MEMORY_MS
+    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    assert (node.queries["a"].since, node.queries["a"].seen) == (NOTHING, ())
+    node.hear_reply("a", "z", horizon_ms=HORIZON_MS, since=Place(2, 3), is_complete=False)
+    return node
+
+
+def test_a_new_start_ends_only_with_the_last_piece_of_its_own_member() -> None:
+    """Until then it passes nothing on."""
+    node = starting_anew()
+    node.hear_reply("b", horizon_ms=HORIZON_MS)
+    node.gossip.link_down("b")
+    assert (node.keys(), node.hear_query(b"client")) == ("xyz", None)
+    node.hear_reply("a", "x", horizon_ms=HORIZON_MS)
+    assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == ("xz", HORIZON_MS, 1)
+    node.hear_reply("b", "w")
+    assert node.keys() == "xz", "a peer with a lower horizon may have missed a deletion"
+
+
+def test_a_new_start_still_answers_a_query_after_its_round() -> None:
+    """With its old horizon, so that a peer with the new one takes none of its keys."""
+    node = starting_anew()
+    node.hear_query("b")
+    node.run(2 * ROUND_MS)
+    assert node.replies["b"].horizon_ms == 0
+
+
+def test_a_new_start_begins_again_with_another_member_if_its_own_is_gone() -> None:
+    node = starting_anew()
+    node.gossip.source_gone("a", node.now)
+    node.hear_reply("b", horizon_ms=HORIZON_MS)
+    node.hear_reply("b", "xz", horizon_ms=HORIZON_MS)
+    node.gossip.link_up("a", node.now)
+    assert (node.keys(), node.queries["a"].since) == ("xz", THEIRS)
+
+
+@pytest.mark.parametrize(("keys", "is_in_sync"), [("", False), ("xy", True)])
+def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(
+    keys: str, is_in_sync: bool
+) -> None:
+    node = Node(keys)
+    node.now += 3 * MEMORY_MS
+    node.hear_query(b"client")
+    node.hear_reply(b"client", horizon_ms=HORIZON_MS + 1)
+    node.hear_reply("b", is_complete=is_in_sync)
+    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == (keys, HORIZON_MS, 0)
+
+
+@pytest.mark.parametrize("keys", ["", "xy"])
+def test_only_the_first_query_of_a_client_is_answered_without_news(keys: str) -> None:
+    """A later one waits for its round, also at a member that has no maps."""
+    node = Node(keys)
+    if not keys:
+        node.replica.maps.clear()
+    assert node.hear_query(b"client") is not None
+    assert node.hear_query(b"client", has=2) is None
+    node.run(3 * ROUND_MS)
+    assert node.replies[b"client"].changes == ()
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(b"client", "a"), ("a", b"client")])
+def test_a_change_passes_at_once_between_a_client_and_another_member(writer: Source, reader: Source) -> None:
+    node = Node()
+    for source in (writer, reader):
+        node.hear_query(source, has=2)
+    node.hear_reply(writer, "z", since=Place(run_of(writer), 9))
+    node.run(BATCH_MS)
+    assert [change.key for change in node.replies[reader].changes] == [b"z"]
+
+
+def test_a_change_passes_between_two_other_members_only_after_a_round() -> None:
+    """The reader gets it from the writer, unless their connection is broken."""
+    node = Node()
+    node.hear_query("a", has=2)
+    node.hear_query("b", has=2)
+    node.hear_reply("b", "z")
+    node.run(ROUND_MS // 2)
+    assert "a" not in node.replies
+    node.run(ROUND_MS)
+    assert node.replies.pop("a").changes == ()
+    reply = node.hear_query("a", has=2)
+    assert reply is not None and [change.key for change in reply.changes] == [b"z"]
+
+
+def test_a_piece_without_wanted_changes_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each such piece would delay the changes behind it by a round."""
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
+    node = Node("xyz")
+    node.gossip.receive(b"client", GossipQuery(1, 1000, 2, Place(1, 1), (b"\1other",), ()), node.now)
+    assert node.replies[b"client"].since == Place(1, 2)
+
+
+def test_the_rounds_between_a_member_and_a_client_grow_with_the_number_of_peers() -> None:
+    member, client = Node(), Node(is_member=False)
+    member.gossip.receive("a", client.queries["b"]._replace(wait_ms=1), 0)
+    member.hear_query(b"client")
+    member.run(ROUND_MS)
+    member.hear_reply(b"client")
+    client.gossip.receive("b", member.queries[b"client"], 0)
+    client.hear_reply("b")
+    assert client.queries["b"].wait_ms == ROUND_MS + 3 * CLIENT_MS
+    member.hear_reply("a")
+    assert member.queries["a"].wait_ms == ROUND_MS
+
+
+def test_a_client_that_writes_does_not_read_its_map_again() -> None:
+    node = Node(is_member=False)
+    node.hear_reply("b")
+    node.put("z")
+    node.run(BATCH_MS)
+    assert node.queries["b"].since == THEIRS
+
+
+def test_a_reply_from_before_a_new_connection_is_ignored() -> None:
+    node = Node()
+    old = node.queries["a"].number
+    node.gossip.link_up("a", node.now)
+    node.hear_reply("a", "z", number=old)
+    node.gossip.source_gone("b", node.now)
+    node.hear_reply("b", "z")
+    assert node.keys() == "xy"
+
+
+def test_a_peer_that_restarts_leaves_no_work_behind() -> None:
+    node = Node()
+    node.gossip.seal()  # both are due for an answer
+    for name in "ab":
+        node.gossip.source_gone(name, node.now)
+    node.gossip._peer("a", node.now)
+    node.run(2 * ROUND_MS)
+    assert [source for _, _, source in node.gossip._timers] == ["a"]
+
+
+def test_a_piece_of_a_backlog_is_not_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key that was overwritten has moved to its end."""
+    monkeypatch.setattr("coordlib.node.gossip.exchange.REPLY_SIZE_BYTES", 1)
+    node = Node(is_member=False)
+    for has in range(3):
+        node.hear_query("b", has)
+        assert node.gossip.is_delivered == (has == 2)
+
+
+def test_a_closing_member_without_a_disk_takes_no_changes_and_asks_again_who_has_its_own() -> None:
+    node = Node()
+    node.hear_query("a", has=2)
+    node.gossip.seal()
+    node.hear_reply("a", "z")
+    assert (node.keys(), node.gossip.is_kept_by("a")) == ("xy", False)
+    node.run(BATCH_MS)
+    assert node.replies.pop("a", None)
+    node.hear_query("a", has=2)
+    node.gossip.seal()
+    assert (node.gossip.is_kept_by("a"), node.hear_query("a", has=2)) == (True, None)
+
+
+def test_a_closing_member_still_ends_a_flush_with_the_disk_of_another() -> None:
+    node = Node()
+    node.hear_query(b"client", has=2)
+    node.hear_reply(b"client", "z", is_flushing=True)
+    node.gossip.seal()
+    node.hear_reply("a", safe=Place(1, 3))
+    node.run(BATCH_MS)
+    assert node.replies[b"client"].safe == THEIRS
+
+
+@pytest.mark.parametrize(("keys", "has_all"), [("", True), ("x", False)])
+def test_a_newcomer_that_has_not_asked_yet_has_all_only_of_an_empty_replica(keys: str, has_all: bool) -> None:
+    assert Node(keys).gossip.has_read_all("new") == has_all
+
+
+def test_a_member_that_replies_is_not_silent() -> None:
+    node = Node(is_member=False)
+    node.run(SILENT_MS - 1)
+    node.hear_reply("b")
+    node.run(SILENT_MS - 1)
+    assert "a" not in node.queries
+
+
+def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one() -> None:
+    node = Node(is_member=False)
+    node.hear_query("b", has=2)
+    assert node.gossip.is_delivered
+    node.run(ROUND_MS + SILENT_MS)
+    node.hear_reply("b", "w")
+    assert (node.gossip._member, node.gossip.is_delivered, node.keys()) == ("a", False, "xy")
+    node.run(SILENT_MS)
+    assert node.gossip._member == "b"
+    node.members.remove("a")
+    node.run(SILENT_MS)
+    del node.replies["b"], node.queries["a"]
+    assert (node.gossip._member, node.hear_query("a"), "a" in node.queries) == ("b", None, False)
+
+
+@pytest.mark.parametrize(
+    ("is_member", "ahead_ms", "shift_ms"), [(False, 5000, 5000), (False, -50, 0), (True, 5000, 0)]
+)
+def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
+    is_member: bool, ahead_ms: int, shift_ms: int
+) -> None:
+    """A reply that took 100 ms may be that old. One other member is no majority."""
+    node = Node(is_member=is_member)
+    node.run(100)
+    node.hear_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
+    assert node.replica.clock.now_ms() == WALL_MS + node.now + shift_ms
+    assert bool(node.gossip.horizon.checkpoints) == (not shift_ms)
+
+
+def test_a_client_keeps_its_member_and_what_is_safe_when_another_member_restarts() -> None:
+    node = Node(is_member=False)
+    node.hear_reply("b", safe=Place(1, 2))
+    node.members.reverse()
+    node.gossip.source_gone("a", node.now)
+    node.hear_reply("b")
+    assert (node.gossip._member, node.gossip.is_delivered) == ("b", True)
+
+
+def test_each_flush_has_its_own_deadline() -> None:
+    node = Node(is_member=False)
+    first, second = (Request(RequestKind.FLUSH, b"", ms, sequence=2) for ms in (100, 200))
+    node.gossip.flush(first, 0)
+    node.gossip.flush(second, 0)
+    node.run(100)
+    node.gossip.flush(Request(RequestKind.FLUSH, b"", 300), node.now)  # a first read still waits for a member
+    node.members.clear()
+    node.gossip.flush(third := Request(RequestKind.FLUSH, b"", 300, sequence=2), node.now)
+    assert node.out.completed == [first]
+    node.gossip.fail_all(error := ClusterClosed("closed"))
+    assert second.error is third.error is error
+
+
+def test_a_member_saves_only_news_and_hurries_only_while_a_flush_waits() -> None:
+    node = Node(saved=SavedMaps((), b""))
+    node.save()
+    node.run(SAVE_MS)
+    assert node.out.save is None
+    node.hear_query(b"client", has=2)
+    node.hear_reply(b"client", "v", is_flushing=True)
+    node.run(0)
+    node.save()
+    node.hear_reply(b"client", "w")
+    reply = node.hear_query("a")
+    assert reply is not None and not reply.is_flushing and node.out.save is None
+
+
+def test_a_member_without_peers_or_a_disk_forgets_a_deletion_and_keeps_nothing_of_it() -> None:
+    node = Node(quorum=1)
+    node.members.clear()
+    for name in "ab":
+        node.gossip.source_gone(name, node.now)
+    node.replica.write(node.map, b"y", LWW.remove)
+    node.run(2 * MEMORY_MS)
+    assert (list(node.map.entries), node.gossip._saving._forgotten, node.out.save) == ([b"x"], [], None)
+    node.put("z")
+    node.run(BATCH_MS)
+    assert len(node.gossip.horizon.checkpoints) == CHECKPOINTS
+
+
+def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
+    node = Node(quorum=1, saved=SavedMaps((), b""))
+    node.replica.write(node.map, b"y", LWW.remove)
+    while not node.out.save.gone:
+        node.save()
+        node.run(MEMORY_MS // 8)
+    node.put("z")
+    node.run(2 * SAVE_MS)  # no second save begins meanwhile
+    failed = node.save(is_durable=False)
+    node.run(SAVE_AGAIN_MS - SAVE_MS)
+    assert node.out.save is None
+    node.run(SAVE_MS)
+    again = node.save()
+    assert again.gone
+    assert (again.gone, [key for _, key, _, _ in again.states]) == (failed.gone, [b"z"])
+
+
+def test_a_client_counts_the_other_maps_of_its_member() -> None:
+    member, client = Node(), Node(is_member=False)
+    (name,) = client.queries
+    member.gossip.receive(b"client", client.queries[name]._replace(maps=(b"\1other",)), 0)
+    client.hear_reply(name, elsewhere=member.replies[b"client"].elsewhere)
+    assert client.replica.elsewhere.live_bytes == member.replica.live_bytes > 0
+
+
+def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> None:
+    node = Node(saved=SavedMaps((), b""))
+    node.hear_reply("a", "vw")
+    node.gossip._saving._peer_notes = b""  # as if no save had been complete yet
+    for size_bytes_max, since in ((1, NOTHING), (1 << 20, THEIRS)):
+        batch = node.gossip.unsaved(size_bytes_max)
+        assert Node("", saved=SavedMaps(batch.states, batch.notes)).queries["a"].since == since
+
+
+def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() -> None:
+    node = Node()
+    node.gossip.saved_in_etcd(0)
+    node.run(2 * MEMORY_MS)
+    assert node.gossip.wanted_horizon_ms == 0
+    node.hear_reply("a")
+    node.run(MEMORY_MS // 8)
+    assert node.gossip.wanted_horizon_ms > WALL_MS and node.replica.horizon_ms == 0
+
+
+def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
+    node = Node("")
+    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    node.gossip.saved_in_etcd(0)
+    assert node.gossip.horizon.checkpoints == ()
+
+
+def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
+    """A member that has missed the deletion has the same horizon, so its key would be taken again."""
+    node = Node("")
+    node.hear_reply("a", "v", horizon_ms=HORIZON_MS)
+    node.replica.write(node.map, b"v", lambda state, _: LWW.drop(state))
+    node.hear_query("a", has=2)
+    node.run(MEMORY_MS // 2)
+    node.hear_reply("b", "v", horizon_ms=HORIZON_MS)
+    assert node.keys() == ""
+
+
+def test_a_client_never_raises_the_horizon() -> None:
+    node = Node(is_member=False)
+    for _ in range(16):
+        node.hear_query("b", has=2)
+        node.hear_reply("b", synced_ms=WALL_MS + node.now)
+        node.run(MEMORY_MS // 8)
+    assert node.replica.horizon_ms == 0
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_a_busy_member_sends_changes_to_a_client_when_its_turn_comes(is_refused: bool) -> None:
+    node = Node()
+    node.scheduler.admits.return_value = False
+    assert node.hear_query(b"client") is None and node.hear_query("a") is not None
+    node.put("z")
+    node.run(BATCH_MS)
+    node.scheduler.defer.assert_called_once()
+    if is_refused:
+        node.scheduler.defer.call_args.args[-1](None)
+        node.run(1000)
+        assert node.scheduler.defer.call_count == 2
+    node.scheduler.defer.call_args.args[-2](node.now)
+    assert [change.key for change in node.replies[b"client"].changes] == [b"x", b"y", b"z"]
+
+
+@pytest.mark.parametrize(("lag_ms", "keys"), [(1000, "z"), (MEMORY_MS, "")])
+def test_a_client_accepts_a_lower_horizon_only_from_a_member_that_is_in_sync(lag_ms: int, keys: str) -> None:
+    """Members do not adopt a client's horizon, so it would otherwise reject them all until they raise their own."""
+    node = Node("", is_member=False)
+    node.now = 2 * MEMORY_MS
+    node.hear_reply("b", horizon_ms=HORIZON_MS)
+    node.hear_reply("b", "z", synced_ms=WALL_MS + node.now - lag_ms)
+    assert node.keys() == keys

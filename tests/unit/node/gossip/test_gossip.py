@@ -1,0 +1,628 @@
+"""Replicas of eventual maps on simulated members and clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from coordlib.config.model import Timing, Tuning
+from coordlib.errors import CommitTimeout
+from coordlib.eventual.strategies import LastWriterWins
+from coordlib.node.gossip.client import AVOID_MS, CUT_OFF_MS, SILENT_MS
+from coordlib.node.gossip.exchange import ROUND_MS
+from coordlib.node.gossip.saving import SAVE_MS
+from coordlib.operations.request import Request
+from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
+from coordlib.testing.simulation.surroundings import ClockProfile
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import GossipReply, RequestKind
+from tests.support.harnesses.node import separate
+
+LWW = LastWriterWins()
+MEMORY_MS = 30_000
+SOON_MS = 100
+
+
+@pytest.fixture
+def world(request: pytest.FixtureRequest) -> Iterator[World]:
+    """Five members that remember deletions for half a minute. Gossip needs no heartbeats, so they are rare."""
+    timing = Timing(heartbeat_ms=300, election_ms_min=1200, election_ms_max=1800)
+    tuning = Tuning(eventual_memory_ms=getattr(request, "param", MEMORY_MS))
+    with World(1, members=5, timing=timing, tuning=tuning) as world:
+        world.start_all()
+        world.run(2000)
+        yield world
+
+
+def change(process: Process, name: str, key: str, update: Any) -> None:
+    """On a member, it is as if the change had just come from a client."""
+    replica = process.replica
+    replica.write(replica.open(name, LWW.name), key.encode(), update)
+    if isinstance(process, MemberProcess):
+        process.kernel.gossip._last_from_client = replica.log.last
+        process.wake()
+
+
+def put(process: Process, key: str, value: str = "", ttl_ms: int = 0, name: str = "presence") -> None:
+    change(process, name, key, lambda _, stamp: LWW.put(value.encode(), stamp, ttl_ms))
+
+
+def delete(process: Process, key: str) -> None:
+    change(process, "presence", key, LWW.remove)
+
+
+def seen(process: Process, name: str = "presence") -> dict[str, str]:
+    map = process.replica.open(name, LWW.name)
+    return {key.decode(): LWW.value(state).decode() for key in map.entries if (state := map.live(key))}
+
+
+def everywhere(world: World) -> dict[str, str]:
+    """What all running processes see."""
+    views = [seen(process) for process in world.processes.values() if process.is_up]
+    assert all(view == views[0] for view in views), views
+    return views[0]
+
+
+def flush(process: ClientProcess, timeout_ms: int) -> Request:
+    request = Request(RequestKind.FLUSH, b"", process.clock() + timeout_ms, sequence=process.replica.written)
+    process.submit(request)
+    return request
+
+
+def counters(process: Process) -> dict[str, int]:
+    return process.kernel.gossip.counters
+
+
+def test_a_write_is_everywhere_at_once(world: World) -> None:
+    """Of a member and of a client, on members and on clients. Each process gets it about once."""
+    one, two = world.start_client("c1"), world.start_client("c2")
+    put(one, "c1")
+    put(two, "c2")
+    world.run(1000)
+    put(world.member("n1"), "n1", "new")
+    put(one, "c1", "new")
+    world.run(SOON_MS)
+    assert everywhere(world) == {"c1": "new", "c2": "", "n1": "new"}
+    before = sum(counters(process)["changes_received"] for process in world.processes.values())
+    for number in range(20):
+        put(world.member("n2"), f"key {number}")
+        world.run(1300)
+    received = sum(counters(process)["changes_received"] for process in world.processes.values()) - before
+    assert 6 * 20 <= received <= 7 * 20
+
+
+def test_nobody_talks_while_there_are_no_eventual_maps(world: World) -> None:
+    client = world.start_client("c1")
+    world.run(5000)
+    processes: list[Process] = [*world.up_members, client]
+    assert all(not process.kernel.gossip._peers for process in processes)
+
+
+def test_both_sides_of_a_partition_go_on_and_agree_within_three_rounds(world: World) -> None:
+    """Also a client, and also where a process was cut off from its whole side."""
+    client = world.start_client("c1", [world.members["n5"]])
+    put(client, "c1")
+    world.run(1000)
+    sides = ["n1", "n2", "n3"], ["n4", "n5", "c1"]
+    world.cut_all([pair for one in sides[0] for other in sides[1] for pair in ((one, other), (other, one))])
+    world.run(10_000)
+    put(world.member("n1"), "n1")
+    put(client, "c1", "new")
+    put(world.member("n5"), "n5")
+    world.run(5000)
+    assert seen(world.member("n3")) == {"c1": "", "n1": ""}
+    assert seen(world.member("n4")) == {"c1": "new", "n5": ""}
+    world.heal()
+    world.run(3 * ROUND_MS)
+    assert everywhere(world) == {"c1": "new", "n1": "", "n5": ""}
+
+
+def test_changes_go_around_a_broken_connection(world: World) -> None:
+    """Two members that do not reach each other hear of each other by the others, a round later."""
+    put(world.member("n1"), "old")
+    world.run(1000)
+    world.cut_all([("n1", "n2"), ("n2", "n1")])
+    world.run(10_000)
+    put(world.member("n1"), "new")
+    world.run(3 * ROUND_MS)
+    assert everywhere(world) == {"old": "", "new": ""}
+
+
+def test_a_lost_reply_is_asked_for_again(world: World) -> None:
+    put(world.member("n1"), "a")
+    world.run(1000)
+    lost: list[Any] = []
+    links = world.member("n1")._links
+    send = links.send
+
+    def forgetful(name: str, messages: Any, **more: Any) -> bool:
+        lost.extend(
+            message for _, message in messages if isinstance(message, GossipReply) and message.changes
+        )
+        return bool(send(name, [m for m in messages if not isinstance(m[1], GossipReply)], **more))
+
+    links.send = forgetful
+    put(world.member("n1"), "b")
+    world.run(SOON_MS)
+    links.send = send
+    assert len(lost) == 4 and seen(world.member("n2")) == {"a": ""}
+    world.run(5 * ROUND_MS)
+    assert everywhere(world) == {"a": "", "b": ""}
+
+
+def test_a_client_that_opens_another_map_goes_on_with_the_first(world: World) -> None:
+    """Its member's query waits there, and must still be answered."""
+    client = world.start_client("c1")
+    put(client, "a")
+    world.run(1000)
+    put(client, "b", name="other")
+    world.run(SOON_MS)
+    put(client, "c")
+    world.run(SOON_MS)
+    assert seen(world.member("n1")) == {"a": "", "c": ""}
+    assert seen(world.member("n1"), "other") == {"b": ""}
+
+
+def test_a_client_reads_a_new_map_without_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if the member looks through a long log for it, whose last piece has nothing of that map."""
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 4)
+    client = world.start_client("c1")
+    sizes = {"large": 5, "small": 2, "last": 20}
+    for name, size in sizes.items():
+        for number in range(size):
+            put(world.member("n1"), str(number), name=name)
+    world.run(1000)
+    for name, size in sizes.items():
+        before = counters(client)["changes_received"]
+        seen(client, name)
+        request = flush(client, 10_000)
+        world.run(SOON_MS)
+        assert (request.reply, len(seen(client, name))) == (b"", size)
+        assert counters(client)["changes_received"] == before + size
+
+
+def test_a_large_state_arrives_in_pieces(world: World) -> None:
+    for number in range(3000):
+        put(world.member("n1"), f"key {number}", "x" * 300)
+    world.run(2000)
+    assert len(everywhere(world)) == 3000
+
+
+def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
+    client = world.start_client("c1")
+    put(client, "a")
+    safe = flush(client, 5000)
+    assert safe.reply is None
+    world.run(1000)
+    assert safe.reply == b""
+    assert seen(world.member("n1")) == {"a": ""}
+    world.isolate("c1")
+    put(client, "b")
+    late = flush(client, 3000)
+    world.run(3100)
+    assert isinstance(late.error, CommitTimeout)
+    world.heal()
+    safe = flush(client, 30_000)
+    world.run(15_000)
+    assert safe.reply == b""
+    assert everywhere(world) == {"a": "", "b": ""}
+
+
+def test_a_client_waits_for_its_first_contents_and_once_in_vain(world: World) -> None:
+    """Also for an empty map: a member says that it is."""
+
+    def first_use(name: str) -> Request:
+        client.replica.open(name, LWW.name)
+        request = Request(RequestKind.FLUSH, b"", client.clock() + 1000)
+        client.submit(request)
+        return request
+
+    put(world.member("n1"), "a")
+    client = world.start_client("c1")
+    full = first_use("presence")
+    world.run(500)
+    assert full.reply == b"" and seen(client) == {"a": ""}
+    empty = first_use("empty")
+    world.run(100)
+    assert empty.reply == b""
+    world.isolate("c1")
+    world.run(20_000)
+    late = first_use("late")
+    world.run(1100)
+    assert isinstance(late.error, CommitTimeout)
+    next_one = first_use("next")
+    world.run(100)
+    assert next_one.reply == b""
+
+
+def test_a_client_leaves_when_a_member_has_its_writes(world: World) -> None:
+    """Also if it was too short to have a session."""
+    client = world.start_client("c1")
+    put(client, "a")
+    client.kernel.begin_close(client.clock(), client.clock() + 5000)
+    client.wake()
+    while not client.kernel.has_left(client.clock()):
+        world.run(1)
+    assert any(seen(member) == {"a": ""} for member in world.up_members)
+
+
+def test_the_entry_of_a_dead_process_disappears(world: World) -> None:
+    client = world.start_client("c1")
+    put(client, "c1", ttl_ms=5000)
+    put(world.member("n1"), "n1")
+    world.run(1000)
+    client.kill()
+    assert everywhere(world) == {"c1": "", "n1": ""}
+    world.run(4200)
+    assert everywhere(world) == {"n1": ""}
+
+
+def test_members_follow_the_median_of_their_clocks() -> None:
+    """So the values of a member with a wrong clock live as long as those of the others."""
+    clock = ClockProfile(wall_offset_ms_max=3_600_000)
+    with World(1, members=5, clock=clock) as world:
+        world.start_all()
+        world.run(2000)
+        for _ in range(5):  # each round corrects by the answers of the round before
+            for name in world.members:
+                put(world.member(name), name)  # an answer that has waited for news is less exact
+            world.run(ROUND_MS)
+        times = [process.replica.clock.now_ms() for process in world.up_members]
+        assert max(times) - min(times) < 1000
+        put(world.member("n1"), "a", ttl_ms=10_000)
+        world.run(8000)
+        assert "a" in everywhere(world)
+        world.run(3000)
+        assert "a" not in everywhere(world)
+
+
+# -- a client and its member ---------------------------------------------------------------------------------
+
+
+def client_of(world: World, name: str) -> ClientProcess:
+    """A client that prefers this member, and has exchanged a change with it."""
+    client = world.start_client("c1")
+    client.kernel.gossip.preferred = name
+    put(client, "first")
+    world.run(2 * ROUND_MS)
+    assert member_of(client) == name
+    return client
+
+
+def member_of(client: ClientProcess) -> str:
+    return client.kernel.gossip._member
+
+
+def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(world: World) -> None:
+    client = client_of(world, "n2")
+    separate(world, "n2", *world.members)
+    world.member("n2").write_slow_ms = 1500
+    put(client, "a")
+    safe = flush(client, 5000)
+    world.run(1000)
+    assert "a" in seen(world.member("n2")) and client.kernel.gossip.is_delivered
+    assert safe.reply is None
+    world.run(3000)
+    assert safe.reply == b""
+
+
+def test_the_disk_of_another_member_ends_a_flush_while_the_nearest_one_is_slow(world: World) -> None:
+    """Also if the member has nothing to pass on any more, and its last change came from another member."""
+    client = client_of(world, "n2")
+    world.member("n2").write_slow_ms = 1500
+    put(client, "a")
+    world.run(SOON_MS)
+    put(world.member("n3"), "b")
+    world.run(SOON_MS)
+    safe = flush(client, 5000)
+    world.run(SOON_MS)
+    assert safe.reply == b""
+
+
+def test_a_flush_waits_for_a_disk_although_all_members_have_the_write(world: World) -> None:
+    client = client_of(world, "n2")
+    for member in world.up_members:
+        member.write_slow_ms = 800
+    put(client, "a")
+    safe = flush(client, 5000)
+    assert world.run(5000, lambda: safe.reply == b"")
+    for process in (client, *world.up_members):
+        process.crash()
+    assert any("a" in seen(world.start_member(name)) for name in world.members)
+
+
+def test_a_lone_member_saves_at_once_for_a_flush() -> None:
+    with World(1, members=1) as world:
+        world.start_all()
+        client = client_of(world, "n1")
+        for key in "abc":
+            put(client, key)
+            safe = flush(client, 5000)
+            world.run(SAVE_MS // 3)
+            assert safe.reply == b""
+        world.member("n1").crash()
+        assert seen(world.start_member("n1")).keys() == {"first", *"abc"}
+
+
+def test_flushes_end_although_more_follow_all_the_time() -> None:
+    with World(1, members=1) as world:
+        world.start_all()
+        client = client_of(world, "n1")
+        world.member("n1").write_slow_ms = 100
+        flushes = []
+        for number in range(100):
+            put(client, f"key {number}")
+            flushes.append(flush(client, 500))
+            world.run(10)
+        world.run(500)
+        assert all(request.reply == b"" for request in flushes)
+
+
+def test_a_write_that_dies_with_its_member_is_flushed_through_another(world: World) -> None:
+    client = client_of(world, "n2")
+    separate(world, "n2", *world.members)
+    world.member("n2").write_slow_ms = 1500
+    put(client, "a")
+    safe = flush(client, 10_000)
+    world.run(SOON_MS)
+    world.member("n2").crash()
+    world.run(SILENT_MS + 2 * ROUND_MS)
+    assert safe.reply == b"" and "a" in everywhere(world)
+
+
+@pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
+def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
+    """With a long memory: a member that has just raised its horizon takes a write one round later."""
+    client = client_of(world, "n2")
+    world.member("n2").pause()
+    put(client, "a")
+    safe = flush(client, 5000)
+    world.run(SILENT_MS + 2 * SOON_MS)
+    assert client.kernel.can_reach("n2")
+    assert safe.reply == b"" and "a" in seen(world.member("n1"))
+    other = member_of(client)
+    for _ in range(2 * AVOID_MS // ROUND_MS):
+        world.run(ROUND_MS)
+        assert member_of(client) == other
+    world.member("n2").resume()
+    world.run(AVOID_MS // 2)
+    assert member_of(client) == other
+    world.run(AVOID_MS)
+    assert member_of(client) == "n2"
+    put(client, "b")
+    world.run(SOON_MS)
+    assert everywhere(world) == {"first": "", "a": "", "b": ""}
+
+
+def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
+    client = client_of(world, "n2")
+    world.member("n2").pause()
+    put(world.member("n1"), "a")
+    world.run(SILENT_MS + 2 * ROUND_MS + SOON_MS)
+    assert "a" in seen(client)
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, has_data: bool) -> None:
+    """Also before the first write. It stays with a member that is in sync."""
+    client = world.start_client("c1")
+    seen(client)
+    if has_data:
+        put(client, "c1")
+    world.run(ROUND_MS)
+    own = client.kernel.gossip._member
+    world.run(2 * CUT_OFF_MS)
+    assert not client.kernel.gossip._avoided
+    others = [name for name in world.members if name != own]
+    separate(world, own, *others)
+    put(world.member(others[0]), "news")
+    world.run(CUT_OFF_MS + 3 * ROUND_MS)
+    assert "news" in seen(client)
+
+
+def test_a_client_returns_to_its_preferred_member_after_a_restart(world: World) -> None:
+    """It then talks to that member alone."""
+    client = client_of(world, "n2")
+    world.member("n2").kill()
+    put(client, "a")
+    world.run(ROUND_MS)
+    assert member_of(client) != "n2"
+    world.start_member("n2")
+    world.run(AVOID_MS // 2)
+    assert member_of(client) == "n2"
+    before = counters(client)["changes_sent"]
+    put(client, "b")
+    world.run(AVOID_MS)
+    assert everywhere(world) == {"first": "", "a": "", "b": ""}
+    assert counters(client)["changes_sent"] == before + 1
+
+
+# -- deletions -----------------------------------------------------------------------------------------------
+
+
+def states(process: Process) -> int:
+    return sum(len(map.entries) for map in process.replica.maps.values())
+
+
+def start_over(world: World, process: MemberProcess | ClientProcess, seconds: int) -> None:
+    """Cut a process off for some time, and delete a key meanwhile."""
+    for key in "ab":
+        put(world.member("n1"), key)
+    put(process, "mine")
+    world.run(1000)
+    world.isolate(process.name)
+    delete(world.member("n1"), "a")
+    world.run(seconds * 1000)
+    assert states(world.member("n1")) == (3 if seconds < MEMORY_MS // 1000 else 2)
+    put(process, "new")
+    put(world.member("n1"), "c")
+    world.run(1000)
+    assert seen(process) == {"a": "", "b": "", "mine": "", "new": ""}
+    world.heal()
+    world.run(15_000)
+
+
+def test_deletions_are_forgotten_everywhere(world: World) -> None:
+    client = world.start_client("c1")
+    put(client, "a")
+    put(client, "b")
+    world.run(1000)
+    delete(world.member("n1"), "a")
+    world.run(MEMORY_MS // 2)
+    assert all(states(process) == 2 for process in world.processes.values())
+    world.run(2 * MEMORY_MS)
+    assert all(states(process) == 1 for process in world.processes.values())
+    assert all(counters(process)["new_starts"] == 0 for process in world.processes.values())
+
+
+def test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long(world: World) -> None:
+    """It starts anew, and its new writes are kept."""
+    start_over(world, world.member("n5"), 2 * MEMORY_MS // 1000)
+    assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
+    assert counters(world.member("n5"))["new_starts"] == 1
+
+
+def test_a_deleted_key_stays_deleted_although_a_client_was_away_for_too_long(world: World) -> None:
+    start_over(world, world.start_client("c1"), 2 * MEMORY_MS // 1000)
+    assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
+
+
+def test_who_was_away_for_a_short_time_gets_only_the_differences(world: World) -> None:
+    start_over(world, world.member("n5"), MEMORY_MS // 3000)
+    assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
+    assert counters(world.member("n5"))["new_starts"] == 0
+
+
+def test_a_minority_forgets_nothing(world: World) -> None:
+    """Otherwise both sides would have forgotten something that the other side does not know."""
+    for key in "ab":
+        put(world.member("n1"), key)
+    world.run(1000)
+    minority = world.member("n5")
+    world.isolate("n5")
+    delete(minority, "a")
+    world.run(2 * MEMORY_MS)
+    assert states(minority) == 2
+    world.heal()
+    world.run(5000)
+    assert everywhere(world) == {"b": ""}
+
+
+def test_a_cluster_that_was_off_for_long_goes_on_as_it_was() -> None:
+    """Nobody is left who could say what was deleted, and nobody has forgotten anything."""
+    clock = ClockProfile(rate_error_permille_max=0, wall_offset_ms_max=0)
+    with World(1, members=3, tuning=Tuning(eventual_memory_ms=MEMORY_MS), clock=clock) as world:
+        world.start_all()
+        put(world.member("n1"), "a")
+        world.run(3000)
+        for process in world.up_members:
+            process.pause()
+        world.run(10 * MEMORY_MS)
+        for process in world.up_members:
+            process.resume()
+        world.run(5000)
+        assert everywhere(world) == {"a": ""}
+
+
+# -- restarts ------------------------------------------------------------------------------------------------
+
+
+def test_a_member_keeps_its_maps_over_a_restart(world: World) -> None:
+    """Also alone, and then it gets only what has changed meanwhile."""
+    for number in range(100):
+        put(world.member("n5"), f"key {number}")
+    world.run(2000)
+    world.member("n5").kill()
+    put(world.member("n1"), "new")
+    delete(world.member("n1"), "key 7")
+    world.run(5000)
+    back = world.start_member("n5")
+    assert len(seen(back)) == 100
+    world.run(3000)
+    assert len(everywhere(world)) == 100
+    assert counters(back)["changes_received"] < 10
+    assert counters(back)["new_starts"] == 0
+
+
+def test_what_a_crash_has_lost_comes_back_from_the_others(world: World) -> None:
+    """The disk has a write a moment after it. Others may have it before."""
+    put(world.member("n5"), "a", "1")
+    world.run(2000)
+    put(world.member("n5"), "c")
+    world.run(SOON_MS // 2)
+    put(world.member("n5"), "a", "2")
+    put(world.member("n5"), "b")
+    world.run(SOON_MS // 2)
+    world.member("n5").crash()
+    back = world.start_member("n5")
+    assert seen(back) == {"a": "1", "c": ""}
+    put(back, "d")  # gets a number that the others have seen already
+    world.run(5000)
+    assert everywhere(world) == {"a": "2", "b": "", "c": "", "d": ""}
+
+
+def test_members_that_restart_together_have_lost_nothing(world: World) -> None:
+    application = world.application("n1")
+    put(application, "a")
+    safe = flush(application, 1000)
+    world.run(1000)
+    assert safe.reply == b""
+    for process in world.up_members:
+        process.crash()
+    for name in world.members:
+        world.start_member(name)
+    world.run(5000)
+    assert everywhere(world) == {"a": ""}
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: int) -> None:
+    """The key moves to the end of the backlog, so the first pieces lack it."""
+    with World(1, members=members) as world:
+        world.start_all()
+        client = client_of(world, "n1")
+        put(client, "key", "flushed")
+        safe = flush(client, 30_000)
+        for number in range(40):
+            put(client, f"other {number}", "x" * 100_000)
+        put(client, "key", "later")
+        assert world.run(30_000, lambda: safe.reply == b"")
+        client.kill()
+        world.member("n1").crash()
+        assert "key" in seen(world.start_member("n1")) or any("key" in seen(m) for m in world.up_members)
+
+
+def test_a_members_disk_is_not_enough_for_a_key_that_was_overwritten_behind_its_backlog() -> None:
+    with World(1, members=1) as world:
+        world.start_all()
+        member, client = world.member("n1"), client_of(world, "n1")
+        member.write_slow_ms = 300
+        put(member, "keeps the disk busy")
+        world.run(SAVE_MS + 1)
+        put(client, "key", "flushed")
+        safe = flush(client, 30_000)
+        assert world.run(SOON_MS, lambda: "key" in seen(member))
+        for number in range(40):
+            put(member, f"other {number}", "x" * 100_000)
+        put(member, "key", "later")
+        assert world.run(30_000, lambda: safe.reply == b"")
+        member.crash()
+        assert "key" in seen(world.start_member("n1"))
+
+
+def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
+    """A member was down for longer than deletions are remembered."""
+    for key in "ab":
+        put(world.member("n1"), key)
+    world.run(2000)
+    world.member("n5").kill()
+    delete(world.member("n1"), "a")
+    world.run(2 * MEMORY_MS)
+    assert states(world.member("n1")) == 1
+    back = world.start_member("n5")
+    assert seen(back) == {"a": "", "b": ""}
+    world.run(10_000)
+    assert everywhere(world) == {"b": ""}
+    assert counters(back)["new_starts"] == 1

@@ -1,0 +1,165 @@
+"""Backups while the cluster goes on, and repairs that a power cut interrupts. In the simulated world."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from coordlib import cbor
+from coordlib.api.admin.operating import backup_gen, transfer_gen
+from coordlib.config.model import Tuning
+from coordlib.errors import ConditionFailed, FatalError
+from coordlib.machine import Machine
+from coordlib.machine.locks import Locks
+from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.transactions import Transactions
+from coordlib.node.lineage import replaces, successor_of
+from coordlib.node.member.backup import IDLE_MS_MAX, OPEN_MAX
+from coordlib.node.process.restore import load_backup, load_directory, needs_repair, repair, skip_ahead
+from coordlib.storage.backups import read_backup
+from coordlib.storage.memory import MemoryEvents
+from coordlib.storage.segments import SegmentStorage
+from coordlib.testing.disk import CrashNow
+from coordlib.testing.simulation.plain import CLUSTER
+from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
+from coordlib.testing.simulation.world import World
+from coordlib.txn.gtid import cluster_tag
+from coordlib.wire.messages import LeaderInfo, RequestKind
+from tests.support.harnesses.node import PATIENCE_MS, ask, leader_of, run, running
+from tests.unit.node.member.test_events import append, events_of
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with running(
+        5, tuning=Tuning(snapshot_entries=30, chunk_size_bytes=2000), segment_size_bytes=8192
+    ) as world:
+        yield world
+
+
+def piece(member: MemberProcess, number: int = 0, name: str = "") -> tuple[str, bytes]:
+    name, data = ask(member, RequestKind.BACKUP, cbor.encode((number, name)))
+    return name, data
+
+
+def test_a_backup_has_the_state_and_the_events_of_its_beginning(world: World) -> None:
+    """The cluster drops these events meanwhile, and each request comes twice."""
+    leader = leader_of(world)
+    append(leader, 100)
+    name, header = piece(leader)
+    digest = leader.machine.digest()
+    ask(leader, RequestKind.COMMAND, Streams.retain.encode(5, 0))
+    append(leader, 100, 101)
+    world.run(1000)
+    pieces = [header]
+    while data := piece(leader, len(pieces), name)[1]:
+        assert piece(leader, len(pieces), name)[1] == data
+        pieces.append(data)
+    events = MemoryEvents()
+    assert load_backup(pieces, events)[0].digest() == digest
+    assert [int(StoredEvent.unpack(event).data) for event in events.read(1, 999, 1 << 20)] == list(
+        range(1, 101)
+    )
+    assert world.run(2000, lambda: events_of(leader).first > 100)
+
+
+def test_abandoned_backups_are_bounded_and_end(world: World) -> None:
+    leader = leader_of(world)
+    for _ in range(OPEN_MAX + 2):
+        piece(leader)
+    assert leader.machine.counters["snapshots_open"] == OPEN_MAX
+    world.run(IDLE_MS_MAX + 2000)
+    assert leader.machine.counters["snapshots_open"] == 0
+
+
+def test_the_next_leader_does_not_continue_a_backup(world: World) -> None:
+    leader = leader_of(world)
+    name, _ = piece(leader)
+    run(leader.application, transfer_gen(leader.application, None))
+    assert leader.machine.counters["snapshots_open"] == 0
+    piece(leader)
+    with pytest.raises(ConditionFailed, match="leader has changed"):
+        piece(leader, 1, name)
+
+
+def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_path: Path) -> None:
+    """A cancelled one leaves no file."""
+    leader, client, path = leader_of(world), world.start_client("c"), tmp_path / "backup"
+    append(leader, 50)
+    world.run(500)
+    backup, cancelled = (
+        client.start_operation(backup_gen(client, each)) for each in (path, tmp_path / "other")
+    )
+    assert world.run(1000, lambda: any(each.number == 3 for each in leader.kernel._backups._open.values()))
+    cancelled.cancel()
+    leader.kill()
+    assert world.run(PATIENCE_MS, lambda: backup.is_done)
+    assert list(tmp_path.iterdir()) == [path]
+    machine, _ = load_backup(read_backup(str(path)), MemoryEvents())
+    assert machine.applied_index == backup.result > leader.machine.applied_index
+
+
+def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
+    """No data is lost, the old cluster never gets the new state, and the member is never alone with the old one."""
+    leader = leader_of(world)
+    append(leader, 40)
+    original, fs = leader.kernel.cluster_uuid, leader.fs
+    leader.kill()
+    for effects in count():
+        storage = SegmentStorage(
+            fs,
+            "/data",
+            node_id=leader.name,
+            cluster_name=CLUSTER,
+            new_disk_id=bytes(16),
+            segment_size_bytes=8192,
+        )
+        found = storage.open()
+        machine = load_directory(storage, found)
+        assert machine.kind(Streams).next == storage.events(0).next == 41
+        if machine.kind(Locks).epoch:
+            assert replaces(found.identity.cluster_uuid, original)
+        else:
+            assert len(found.identity.disks) == len(machine.members()) == 3
+        assert needs_repair(found, [leader.name]) == (len(found.identity.disks) == 3)
+        fs.crash_at = fs.effects + effects
+        try:
+            repair(storage, found, machine, WALL_MS + 100_000)
+            break
+        except CrashNow:
+            fs.crash(Random(effects))
+    assert effects > 10
+
+
+def test_a_clock_that_is_behind_gives_way_to_the_time_of_the_operator() -> None:
+    """The original was itself restored, and ran for a day after this state."""
+    machine, day_ms = Machine(), 86_400_000
+    skip_ahead(machine, WALL_MS)
+    index, epoch = machine.applied_index, machine.kind(Locks).epoch
+    skip_ahead(machine, WALL_MS - day_ms, not_before_ms=WALL_MS + day_ms)
+    assert machine.applied_index > index + day_ms
+    assert machine.kind(Locks).epoch > epoch
+    assert machine.kind(Transactions).horizon_ms > WALL_MS + day_ms
+
+
+def test_a_client_does_not_mix_the_clusters_before_and_after_a_restore(world: World) -> None:
+    original = leader_of(world).kernel.cluster_uuid
+    restored = successor_of(original, WALL_MS, b"ab")
+    assert cluster_tag(restored) == cluster_tag(original)
+    old = world.start_client("old").kernel
+    world.run(500)
+    with pytest.raises(FatalError, match="Restart the process"):
+        old.peer_messages("n1", [(0, LeaderInfo(2, "n1", (), restored))], 0)
+    new = world.start_client("new").kernel
+    for name, info in (
+        ("n2", LeaderInfo(9, "", (), original)),
+        ("n1", LeaderInfo(2, "n1", (), restored)),
+        ("n3", LeaderInfo(9, "n3", (), original)),
+    ):
+        new.peer_up(name, 1, 0)
+        new.peer_messages(name, [(0, info)], 0)
+    assert (new.connected, new.session.leader, new.cluster_uuid) == (["n1"], "n1", restored)

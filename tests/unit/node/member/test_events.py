@@ -1,0 +1,316 @@
+"""Events of streams in a cluster: every member has them, whatever it missed. In the simulated world."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.config.model import Tuning
+from coordlib.errors import CoordError, EventDamaged, QuotaExceeded
+from coordlib.machine.counters import Counters
+from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.machine.transactions import Transactions
+from coordlib.node.effects import SendEvents
+from coordlib.node.member.disk_space import RESERVE_BYTES
+from coordlib.storage.base import EventStorage
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import EventsChunk, RequestKind
+from tests.support.harnesses.node import (
+    PATIENCE_MS,
+    ask,
+    follower_of,
+    installed,
+    is_level,
+    leader_of,
+    running,
+    start_all,
+)
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    """Return three members that compact their logs early, and send events in many pieces."""
+    with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
+        yield world
+
+
+def command(member: MemberProcess, body: bytes) -> None:
+    ask(member, RequestKind.COMMAND, body)
+
+
+def append(member: MemberProcess, count: int, first: int = 1) -> None:
+    """Append events one after the other. Each has its position as data."""
+    for position in range(first, first + count):
+        event = (position.to_bytes(16), "Placed", b"%0300d" % position, b"")
+        command(member, Streams.append.encode(b"order-%d" % (position % 7), ANY, [event]))
+
+
+def events_of(process: MemberProcess) -> EventStorage:
+    assert process._storage is not None
+    return process._storage.events(0)
+
+
+def positions(process: MemberProcess) -> list[int]:
+    """Read all events of a member from its own files. Check that each is where it belongs."""
+    streams, events = process.machine.kind(Streams), events_of(process)
+    found: list[int] = []
+    position = max(streams.first, events.first)
+    while position < streams.next:
+        for stored in events.read(position, 100, 5000):
+            event = StoredEvent.unpack(stored)
+            assert int(event.data) == event.position == position
+            found.append(position)
+            position += 1
+    return found
+
+
+@pytest.mark.parametrize("is_power_cut", [True, False])
+def test_all_events_are_there_after_a_restart(world: World, is_power_cut: bool) -> None:
+    """Those behind the last snapshot come from the log again."""
+    append(follower_of(world), 100)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    for process in world.up_members:
+        if is_power_cut:
+            process.crash()
+        else:
+            process.kill()
+    start_all(world)
+    append(leader_of(world), 10, 101)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    for process in world.up_members:
+        assert positions(process) == list(range(1, 111))
+
+
+def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
+    """It has them before it acknowledges the snapshot."""
+    append(leader_of(world), 20)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    away = follower_of(world)
+    away.kill()
+    append(leader_of(world), 150, 21)
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert installed(back) == 1
+    assert positions(back) == list(range(1, 171))
+    back.crash()
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(back) == list(range(1, 171))
+
+
+def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: World) -> None:
+    """All that it had was dropped meanwhile. It stops at every point of the transfer, and begins again."""
+    append(leader_of(world), 20)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    away = follower_of(world)
+    away.kill()
+    command(leader_of(world), Streams.retain.encode(50, 0))
+    append(leader_of(world), 150, 21)
+    for effects in range(300):
+        back = world.start_member(away.name)
+        back.fs.crash_at = back.fs.effects + effects
+        assert world.run(PATIENCE_MS, lambda back=back: not back.is_up or is_level(world))  # type: ignore[misc]
+        if back.is_up:
+            break
+    assert back.is_up
+    assert effects > 10
+    back.fs.crash_at = None
+    assert positions(back) == list(range(121, 171))
+    append(back, 10, 171)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(back) == list(range(131, 181))
+    assert world.fatal == []
+
+
+def test_lost_events_are_sent_again(world: World) -> None:
+    """A message of the bulk connection may be dropped."""
+    away = follower_of(world)
+    away.kill()
+    append(leader_of(world), 100)
+    back = world.start_member(away.name)
+    log = back.kernel.raft_log
+    receive = log.receive
+    lost = [3, 7, 8]
+    count = 0
+
+    def lossy(name: str, message: Any, now: int) -> bool:
+        nonlocal count
+        if isinstance(message, EventsChunk):
+            count += 1
+            if count in lost:
+                return True
+        return receive(name, message, now)
+
+    log.receive = lossy  # type: ignore[method-assign]
+    assert world.run(3 * PATIENCE_MS, lambda: is_level(world))
+    assert count > 10
+    assert positions(back) == list(range(1, 101))
+
+
+def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> None:
+    """The newest snapshot does not need them."""
+    away = follower_of(world)
+    away.kill()
+    leader = leader_of(world)
+    append(leader, 100)
+    back = world.start_member(away.name)
+    disk = leader._disk
+    assert disk is not None
+    send = disk._send_events
+    events = events_of(leader)
+    asked: list[int] = []
+
+    def sending(effect: SendEvents, *more: Any) -> None:
+        asked.append(effect.position)
+        if len(asked) == 5:
+            events.__class__ = type("Dropped", (type(events),), {"first": 50})
+        send(effect, *more)
+        if len(asked) == 5:
+            events.__class__ = type(events).__mro__[1]
+
+    disk._send_events = sending  # type: ignore[assignment,method-assign]  # looked at, not changed
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert sum(event.name == "snapshot.send" for event in leader.events) == 2
+    assert positions(back) == list(range(1, 101))
+
+
+def outcome(member: MemberProcess, kind: RequestKind, body: bytes) -> Any:
+    """The reply, or the error."""
+    try:
+        return ask(member, kind, body)
+    except CoordError as error:
+        return error
+
+
+# -- a full disk
+
+SCAN = [(bytes(16), "Scanned", bytes(10_000), b"")]
+APPEND_SCAN = Streams.append.encode(b"scans", ANY, SCAN)
+
+
+def fill(world: World, member: MemberProcess) -> CoordError:
+    """Give a member little room, and append until that is refused."""
+    member.fs.size_bytes = member.fs.used() + RESERVE_BYTES + 400_000
+    world.run(2000)
+    for _ in range(100):
+        if isinstance(error := outcome(member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
+            world.run(1100)  # until the next report, the leader assumes the worst
+            if isinstance(outcome(member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
+                return error
+    raise AssertionError("no append was refused")
+
+
+@pytest.mark.parametrize("choose", [leader_of, follower_of])
+def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World, choose: Any) -> None:
+    """So are transactions with events. Other writes go on, and a member that is down does not count."""
+    full = choose(world)
+    error = fill(world, full)
+    assert isinstance(error, QuotaExceeded)
+    assert f"disk of member {full.name!r}" in error.message
+    assert full.fs.free_bytes("/data") > RESERVE_BYTES - 100_000
+    decide = Transactions.decide.encode(b"", writes=[Streams.append_events.part(b"scans", SCAN)])
+    assert isinstance(outcome(full, RequestKind.COMMAND, decide), QuotaExceeded)
+    command(full, Counters.add.encode(b"hits"))
+    assert "disk.nearly-full" in [event.name for event in full.events]
+    full.kill()
+    world.run(PATIENCE_MS)
+    command(leader_of(world), APPEND_SCAN)
+
+
+@pytest.mark.parametrize("retention", [(1, 0), (0, 10_000)], ids=["count", "age"])
+def test_retention_frees_a_full_disk_without_further_writes(world: World, retention: tuple[int, int]) -> None:
+    full = follower_of(world)
+    fill(world, full)
+    free_bytes = full.fs.free_bytes("/data")
+    command(full, Streams.retain.encode(*retention))
+    assert world.run(30_000, lambda: full.fs.free_bytes("/data") > free_bytes + 150_000)
+    world.run(1100)
+    command(full, APPEND_SCAN)
+
+
+# -- damaged files
+
+
+def append_and_save(world: World) -> None:
+    """Append 100 events. The log no longer has the first ones."""
+    append(leader_of(world), 100)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+
+
+def flip(member: MemberProcess, position: int) -> None:
+    data = b"%0300d" % position
+    (path,) = [
+        path for path in member.fs.paths() if path.endswith(".events") and data in member.fs.content(path)
+    ]
+    member.fs.flip_bit(path, member.fs.content(path).index(data), 0)
+
+
+def is_repaired(world: World, *members: MemberProcess) -> bool:
+    return world.run(30_000, lambda: all("events.repaired" in [e.name for e in m.events] for m in members))
+
+
+def test_members_find_damage_in_the_background_and_repair_each_other(world: World) -> None:
+    """None of them has the whole file."""
+    append_and_save(world)
+    for position, member in enumerate(world.up_members, 5):
+        flip(member, position)
+    assert is_repaired(world, *world.up_members)
+    for member in world.up_members:
+        assert positions(member) == list(range(1, 101))
+
+
+@pytest.mark.parametrize("kind", [RequestKind.QUERY, RequestKind.LOCAL_QUERY])
+def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
+    append_and_save(world)
+    flip(leader_of(world), 7)
+    *_, events = outcome(leader_of(world), kind, Streams.read.encode(b"order-0"))
+    assert [StoredEvent.unpack(event).position for event in events] == list(range(7, 101, 7))
+    assert world.fatal == []
+
+
+def test_a_leader_repairs_the_events_that_it_sends_with_a_snapshot(world: World) -> None:
+    away = follower_of(world)
+    away.kill()
+    append(leader_of(world), 100)
+    flip(leader_of(world), 7)
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(back) == list(range(1, 101))
+    assert world.fatal == []
+
+
+def test_a_member_starts_without_its_files_of_events_and_fetches_them(world: World) -> None:
+    append_and_save(world)
+    member = follower_of(world)
+    member.kill()
+    for path in member.fs.paths():
+        if path.endswith(".events"):
+            member.fs.unlink(path)
+    member = world.start_member(member.name)
+    assert is_repaired(world, member)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert positions(member) == list(range(1, 101))
+
+
+def test_an_event_that_no_member_has_fails_only_its_readers_until_it_is_dropped(world: World) -> None:
+    """A backup that is asked again for the failed piece does not look complete."""
+    append_and_save(world)
+    leader = leader_of(world)
+    for member in world.up_members:
+        flip(member, 7)
+    error = outcome(leader, RequestKind.QUERY, Streams.read.encode(b"order-0"))
+    assert isinstance(error, EventDamaged)
+    assert "event number 7 is damaged" in error.message
+    assert len(outcome(leader, RequestKind.QUERY, Streams.read.encode(b"order-1"))[-1]) == 15
+    number, (name, _) = 1, outcome(leader, RequestKind.BACKUP, encode((0, "")))
+    while not isinstance(outcome(leader, RequestKind.BACKUP, encode((number, name))), EventDamaged):
+        number += 1
+    assert isinstance(outcome(leader, RequestKind.BACKUP, encode((number, name))), CoordError)
+    command(leader, Streams.retain.encode(90, 0))
+    assert is_repaired(world, leader)
+    assert positions(leader) == list(range(11, 101))
+    assert world.fatal == []

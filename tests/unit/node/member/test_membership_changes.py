@@ -1,0 +1,375 @@
+"""Members that come and go, with real kernels in the simulated world. The invariants watch every test."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from coordlib.api.admin.members import _MembersBase
+from coordlib.api.maps.map import _MapBase
+from coordlib.config.model import Tuning
+from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
+from coordlib.machine.members import MemberRegistry
+from coordlib.node.membership import Membership
+from coordlib.operations.request import OpGen
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.world import NetworkProfile, World
+from tests.simulation.campaign.workloads.eventual_maps import _Map
+from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.marks import Marks
+from tests.support.harnesses.node import run
+
+PATIENCE_MS = 20_000
+
+
+def at(*names: str) -> dict[str, str]:
+    return {name: f"memory://{name}" for name in names}
+
+
+class Site(World):
+    """A running cluster, and a client that was given only the endpoint of n1."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(1, **settings)
+        self.observer = self.invariants = Invariants(list(self.members), Marks())
+        self.tolerated = (MemberRemoved,)
+        self.start_all()
+        self.client = self.start_client("client", ["memory://n1"])
+        self.api, self.map = _MembersBase(self.client), _MapBase(self.client, "m")
+        self.do(self.map._put_gen("first", 1, None))
+
+    def until(self, condition: Callable[[], Any]) -> None:
+        assert self.run(PATIENCE_MS, lambda: bool(condition()))
+
+    def do(self, generator: OpGen[Any], process: Any = None) -> Any:
+        return run(process or self.client, generator)
+
+    def start(self, name: str, members: dict[str, str], *, is_new: bool = True) -> MemberProcess:
+        """Start a node whose settings have itself and these members."""
+        if is_new:
+            self.disks[name] = SimulatedFileSystem()
+            self.invariants.new_disk(name)
+        everybody, self.members = self.members, at(name) | members
+        try:
+            return self.start_member(name)
+        finally:
+            self.members = everybody
+
+    def change(self, add: str = "", remove: str = "", *, learner: bool = False, timeout: float = 10) -> None:
+        self.do(self.api._change_gen(at(*add.split()), remove.split(), learner, timeout))
+
+    def states(self) -> dict[str, str]:
+        return {member.name: member.state for member in self.do(self.api._list_gen())}
+
+    def voters(self) -> str:
+        self.do(self.api._wait_gen(10))
+        return " ".join(name for name, state in self.states().items() if state == "voter")
+
+    def write_ms(self) -> int:
+        began = self.now
+        self.do(self.map._put_gen("k", began, None))
+        return self.now - began
+
+    def lead(self, name: str) -> None:
+        assert self.leader is not None
+        self.leader.raft.transfer_leadership(name)
+        self.leader.wake()
+        self.until(lambda: self.member(name).service.is_ready)
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with Site() as site:
+        yield site
+        assert site.fatal == []
+
+
+@pytest.mark.parametrize(
+    "tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"]
+)
+def test_all_members_are_exchanged_without_a_pause(tuning: Tuning) -> None:
+    """Newcomers and the client know one address, which is gone in the end. The new members also find each other later."""
+    with Site(tuning=tuning) as site:
+        for name in ("n4", "n5", "n6"):
+            site.start(name, at("n1"))
+        site.change("n4 n5 n6", "n1 n2 n3", timeout=0)
+        while len(site.stopped) < 3:
+            assert site.write_ms() < site.timing.election_ms_min
+            assert site.now < PATIENCE_MS
+            site.run(10)
+        for name in ("n4", "n5", "n6"):
+            site.member(name).crash()
+        for name in ("n4", "n5"):
+            site.start(name, at("n1"), is_new=False)
+        assert (site.voters(), site.do(site.map._get_gen("first", None))) == ("n4 n5 n6", 1)
+        assert {link.endpoint for link in site.client.transport.links.values()} == {
+            *at("n1", "n4", "n5", "n6").values()
+        }
+        assert site.fatal == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3", "n4"])
+def test_no_single_death_during_a_change_costs_the_quorum(victim: str) -> None:
+    """Three become five, and five three, without the leader n1. One member is killed after each entry in turn."""
+    for entries in range(1, 100):
+        with Site() as site:
+            site.lead("n1")
+            for name in ("n4", "n5"):
+                site.start(name, at("n1", "n2"))
+
+            def changes(api: _MembersBase = site.api) -> OpGen[None]:
+                yield from api._change_gen(at("n4", "n5"), (), False, 60)
+                yield from api._change_gen(None, ["n1", "n2"], False, 60)
+
+            index = site.member("n1").raft.last_index + entries
+            operation = site.client.start_operation(changes())
+            while not operation.is_done and all(p.kernel.log.last_index < index for p in site.up_members):
+                site.run(1)
+            if operation.is_done:
+                assert entries > 10
+                return
+            site.member(victim).kill()
+            for _ in range(3):
+                site.write_ms()
+                site.run(300)
+            if victim == "n4":  # the change may wait for a newcomer
+                site.start(victim, at("n1", "n3"), is_new=False)
+            site.until(lambda operation=operation: operation.is_done)  # type: ignore[misc]  # a default argument
+            assert (operation.error, site.voters(), site.fatal) == (None, "n3 n4 n5", [])
+
+
+def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> None:
+    """They do not come with the log, and take many messages."""
+    with Site(members=1, network=NetworkProfile(delay_ms_min=20, delay_ms_mean=21, delay_ms_max=22)) as site:
+
+        def notes(process: MemberProcess) -> _Map:
+            return _Map(cast(Any, SimpleNamespace(driver=process, shard_count=1)), "notes", None)
+
+        notes(site.member("n1")).update({str(number): bytes(130_000) for number in range(60)})
+        newcomer = site.start("n2", at("n1"))
+        site.change("n2", "n1")
+        assert len(notes(newcomer)) == 60
+
+
+def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(site: Site) -> None:
+    """Its settings named only itself."""
+    site.observer = None  # it allows only one cluster
+    site.start("n4", {})
+    site.change("n4", timeout=0)
+    site.run(2000)
+    assert "'n4' belongs to another cluster" in site.member("n1").kernel.log.problems()[0]
+    assert site.states()["n4"] == "joining"
+
+
+def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(site: Site) -> None:
+    """It leads the same term as the true leader."""
+    name = next(process.name for process in site.up_members if not process.is_leader)
+    site.member(name).kill()
+    site.observer = None
+    site.start(name, {})
+    site.run(3000)
+    assert name not in site.client.kernel.connected
+    assert site.do(site.map._get_gen("first", None)) == 1
+
+
+def test_a_learner_counts_only_after_its_promotion(site: Site) -> None:
+    """Before it is added, its status names the command."""
+    newcomer = site.start("n4", at("n2"))
+    site.run(500)
+    assert "`coordlib members add n4=memory://n4`" in newcomer.kernel.log.problems()[0]
+    site.change("n4", learner=True)
+    beside = site.start_client("c2", list(at("n4").values()))
+    assert site.do(_MapBase(beside, "m")._get_gen("first", None), beside) == 1
+    assert newcomer.kernel.status(0)["role"] == "learner"
+    for name in ("n3", "n4"):
+        site.member(name).pause()
+    site.run(2000)
+    site.write_ms()
+    newcomer.resume()
+    site.do(site.api._promote_gen("n4", 10))
+    assert site.voters() == "n1 n2 n3 n4"
+
+
+def test_a_change_waits_for_its_newcomer_and_can_be_taken_back(site: Site) -> None:
+    """The error says for whom it waits."""
+    with pytest.raises(CommitTimeout, match="'n4' does not answer at memory://n4"):
+        site.change("n4", "n3", timeout=1)
+    assert site.states() == {"n1": "voter", "n2": "voter", "n3": "leaving", "n4": "joining"}
+    site.do(site.api._promote_gen("n3", 10))
+    site.change(remove="n4")
+    assert site.voters() == "n1 n2 n3"
+
+
+def test_a_caller_learns_that_its_change_was_taken_back(site: Site) -> None:
+    """After a success it might destroy the machine of a member that still votes."""
+    adding = site.client.start_operation(site.api._change_gen(at("n4"), (), False, 10))
+    site.run(500)
+    removing = site.client.start_operation(site.api._change_gen(None, ["n3"], False, 10))
+    promoting = site.client.start_operation(site.api._promote_gen("n4", 10))
+    site.run(500)
+    site.do(site.api._promote_gen("n3", 10))
+    site.change(remove="n4")
+    site.until(lambda: adding.is_done and removing.is_done and promoting.is_done)
+    assert [type(each.error) for each in (adding, removing, promoting)] == [ConditionFailed] * 3
+
+
+def test_a_replacement_that_is_taken_back_is_no_success(site: Site) -> None:
+    """After a success its caller would erase the disk of a voter."""
+    assert site.leader is not None
+    site.leader.kernel._reconfiguration._next_ms = 1 << 60  # it takes no step
+    replacing = site.client.start_operation(site.api._replace_gen("n3", None, 10))
+    site.run(500)
+    site.do(site.api._promote_gen("n3", 10))
+    site.until(lambda: replacing.is_done)
+    assert isinstance(replacing.error, ConditionFailed)
+
+
+@pytest.mark.parametrize("can_hand_over", [True, False])
+def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
+    """The call of its application returns. It remembers its removal, and does not start again."""
+    site.lead("n1")
+    leader = site.member("n1")
+    if not can_hand_over:
+        leader.kernel._reconfiguration._hand_over = lambda _: None
+    application = leader.application
+    site.do(_MembersBase(application)._change_gen(None, ["n1"], False, 10), application)
+    site.until(lambda: isinstance(leader.fatal, MemberRemoved))
+    assert site.voters() == "n2 n3"
+    with pytest.raises(MemberRemoved):
+        site.start_member("n1")
+
+
+def test_a_member_that_missed_its_removal_is_told_and_disturbs_nobody(site: Site) -> None:
+    """The term stays the same."""
+    site.member("n3").kill()
+    site.change(remove="n3")
+    term = site.member("n1").raft.term
+    late = site.start_member("n3")
+    site.until(lambda: isinstance(late.fatal, MemberRemoved))
+    assert site.member("n1").raft.term == term
+
+
+@pytest.mark.parametrize("endpoint", [None, "memory://elsewhere"])
+def test_a_lost_disk_is_one_command_which_the_refusal_names(site: Site, endpoint: str | None) -> None:
+    """Twice, because a cluster that has changed refuses in another way. The others keep their old settings."""
+    for _ in range(2):
+        site.member("n3").crash()
+        site.expect("n3", StartError)
+        refused = site.start("n3", at("n1"))
+        site.run(5000)
+        assert "`coordlib members replace n3`" in str(refused.fatal)
+        site.do(site.api._replace_gen("n3", endpoint, 10))
+        site.start("n3", at("n1") | {"n3": endpoint or "memory://n3"}, is_new=False)
+        assert site.voters() == "n1 n2 n3"
+    site.member("n1").kill()
+    site.write_ms()
+
+
+def test_a_replaced_disk_does_not_get_its_record_back(site: Site) -> None:
+    """It comes back while the member record is still empty."""
+    site.member("n3").kill()
+    site.do(site.api._replace_gen("n3", None, 10))
+    old = site.start_member("n3")
+    site.until(lambda: isinstance(old.fatal, MemberRemoved))
+    site.run(1500)
+    site.start("n3", at("n1"))
+    assert site.voters() == "n1 n2 n3"
+
+
+def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(site: Site) -> None:
+    """n1 still has the founders' configuration, and the new n2 has no log. They look like two of three."""
+    site.member("n1").kill()
+    for name in ("n4", "n5"):
+        site.start(name, at("n3"))
+    site.change("n4 n5")
+    site.lead("n3")
+    site.do(site.api._replace_gen("n2", None, 10))
+    site.member("n2").kill()
+    new = site.start("n2", at("n3"))
+    site.until(lambda: new.kernel.is_formed)
+    for name in ("n3", "n4", "n5"):
+        site.member(name).crash()
+    site.start_member("n1")
+    assert not site.run(8000, lambda: site.leader is not None)
+    assert new.kernel.can_reach("n1")
+    assert (new.raft.last_index, new.raft.counters["pre_campaigns"]) == (0, 0)
+
+
+def test_a_configuration_brings_its_list_of_members(site: Site) -> None:
+    """A member that has neither applied nor heard of a replacement stops trusting the old disk."""
+    site.lead("n1")
+    kernel, old_disk = site.member("n2").kernel, site.member("n3").kernel.peers.disk.identity.disk_id
+    kernel.group._membership = Membership("n2", {})
+    kernel.peers.take_member_list = lambda member_list: False  # type: ignore[method-assign]
+    site.member("n3").kill()
+    site.do(site.api._replace_gen("n3", None, 10))
+    site.start("n3", at("n1"))
+    assert site.voters() == "n1 n2 n3"
+    assert not kernel.admits("n3", old_disk)
+
+
+def test_a_member_that_was_away_finds_members_that_it_has_never_heard_of(site: Site) -> None:
+    """All members of its settings are gone."""
+    site.member("n3").kill()
+    for name in ("n4", "n5"):
+        site.start(name, at("n1"))
+    site.change("n4 n5", "n1 n2")
+    site.until(lambda: len(site.stopped) == 2)
+    site.member("n4").kill()
+    site.start_member("n3")
+    site.write_ms()
+
+
+def test_the_settings_only_say_where_to_look(site: Site) -> None:
+    """Even before any change. They lack n2, and name a node that is no member."""
+    site.member("n3").kill()
+    member = site.start("n3", at("n1", "n9"), is_new=False)
+    site.until(lambda: member.kernel.reachable_members() == ["n1", "n2"])
+    site.member("n1").kill()
+    site.write_ms()
+
+
+def test_the_settings_know_where_an_added_member_has_moved(site: Site) -> None:
+    """The endpoint in the log is out of date."""
+    site.start("n4", at("n1"))
+    site.change("n4", "n2 n3")
+    for name in ("n1", "n4"):
+        site.member(name).kill()
+        site.start(name, at("n1") | {"n4": "memory://moved"}, is_new=False)
+    site.write_ms()
+
+
+def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(site: Site) -> None:
+    """The caller refuses it. If a member dies after that check, the leader waits."""
+    site.member("n3").kill()
+    site.run(2000)
+    for change in (site.api._change_gen(None, ["n2"], False, 1), site.api._replace_gen("n2", None, 1)):
+        with pytest.raises(ConditionFailed, match="do not answer: n3"):
+            site.do(change)
+    site.do(site.api._request_gen([MemberRegistry.request.encode((), ["n2"], (), ())]))
+    site.run(2000)
+    site.write_ms()
+    site.start_member("n3")
+    assert site.voters() == "n1 n3"
+
+
+def test_wrong_changes_change_nothing(site: Site) -> None:
+    """Each error says what is wrong."""
+    for add, remove, error, words in (
+        ({}, ["n9"], ConditionFailed, "not a member"),
+        ({}, ["n1", "n2", "n3"], ConditionFailed, "no voter would remain"),
+        (at("n1"), [], ConditionFailed, "a member already"),
+        ({"n4": "memory://n1"}, [], ConditionFailed, "'n1' and 'n4' would both listen"),
+        ({"n4": "memory://x", "n5": "memory://x"}, [], ConditionFailed, "would both listen"),
+        (at("n1"), ["n1"], UsageError, "named twice"),
+        ({"n4": "10.0.0.4"}, [], UsageError, "must look like"),
+        ({}, "n1", UsageError, "a list of names"),
+    ):
+        with pytest.raises(error, match=words):
+            site.do(site.api._change_gen(add, remove, False, 1))
+    assert site.member("n1").kernel.membership.version == 0

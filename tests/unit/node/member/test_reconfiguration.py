@@ -1,0 +1,110 @@
+"""The leader's steps towards the members that were asked for. `test_members.py` has whole clusters."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from coordlib.machine.members import LEARNER, LEAVING, REPLACED, MemberRecord, MemberRegistry
+from coordlib.node.effects import Effects
+from coordlib.node.member.reconfiguration import STEP_EVERY_MS, Reconfiguration, next_configuration
+from coordlib.raft.messages import Configuration
+from tests.support.harnesses.machine import Driver
+
+ELECTION_MS = 100
+A, B, NEW = MemberRecord("a"), MemberRecord("b"), MemberRecord("c", "", b"disk", 7, LEARNER)
+LEAVES = A._replace(removal=LEAVING)
+
+
+@pytest.mark.parametrize(
+    ("present", "records", "current", "wanted"),
+    [
+        # Members that were added together get their votes together, and no voter leaves before.
+        ("a/cd/", [LEAVES, NEW, NEW._replace(name="d")], "ac", "a/cd/"),
+        ("a/cd/", [LEAVES, NEW, NEW._replace(name="d")], "acd", "cd//a"),
+        # Nobody waits for a learner, and a lost disk waits for nobody.
+        ("ab/c/", [LEAVES, B, NEW._replace(goal=LEARNER)], "ab", "b/c/ab"),
+        ("ab/c/", [A._replace(removal=REPLACED), B, NEW], "b", "b/c/ab"),
+        # A joint configuration ends before the next change begins.
+        ("ab/c/a", [A, B, NEW], "abc", "ab/c/"),
+    ],
+)
+def test_the_next_configuration(present: str, records: list[MemberRecord], current: str, wanted: str) -> None:
+    """Each letter is a member: voters/learners/outgoing voters."""
+    before, after = (Configuration(*map(tuple, text.split("/"))) for text in (present, wanted))
+    assert next_configuration(before, records, current) == after
+
+
+class Leader:
+    """Member "a" leads, with scripted consensus. The voter "b" and the learner "c" have its whole log."""
+
+    def __init__(self, *records: MemberRecord) -> None:
+        members = Driver().machine.kind(MemberRegistry)
+        members._store(records, 1)
+        self.raft = Mock(node_id="a", term=1, is_leader=True, is_transferring=False, commit_index=10)
+        self.raft.configuration = Configuration(("a", "b"), ("c",))
+        self.raft.config.election_ticks_max = ELECTION_MS
+        self.raft.progress = {name: SimpleNamespace(match=10) for name in "abc"}
+        self.service, self.hand_over = Mock(is_ready=True, term=1), Mock()
+        self.raft.propose.return_value.index = self.service.propose_internal.return_value.index = 11
+        group = Mock(service=self.service, machine=Mock(applied_index=10, kind=lambda _: members))
+        self.steps = Reconfiguration(self.raft, group, Effects(0), lambda name: name != "a", self.hand_over)
+        self.now = 0
+
+    def run(self, ms: int) -> int:
+        """Returns how many entries it has proposed so far. None of them is applied."""
+        for _ in range(ms // STEP_EVERY_MS):
+            self.now += STEP_EVERY_MS
+            self.steps.tick(self.now)
+        return int(self.raft.propose.call_count + self.service.propose_internal.call_count)
+
+
+@pytest.mark.parametrize(
+    ("newcomer", "entries"), [(NEW._replace(goal=LEARNER), 0), (NEW, 1), (NEW._replace(role=""), 1)]
+)
+def test_a_step_waits_until_the_last_one_is_applied(newcomer: MemberRecord, entries: int) -> None:
+    assert Leader(A, B, newcomer).run(ELECTION_MS) == entries
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "value"),
+    [
+        ("raft", "is_leader", False),
+        ("raft", "is_transferring", True),
+        ("raft", "term", 2),
+        ("service", "is_ready", False),
+    ],
+)
+def test_only_a_leader_that_has_applied_the_earlier_terms_takes_a_step(
+    part: str, name: str, value: Any
+) -> None:
+    leader = Leader(A, B, NEW)
+    setattr(getattr(leader, part), name, value)
+    assert leader.run(ELECTION_MS) == 0
+
+
+@pytest.mark.parametrize(("lag", "entries"), [(4, 1), (11, 0)])
+def test_a_newcomer_gets_its_vote_only_if_it_lags_by_less_than_two_election_timeouts(
+    lag: int, entries: int
+) -> None:
+    """The log grows by five entries in each. The newcomer has long had the entry that added it."""
+    leader = Leader(A, B, NEW)
+    for index in range(20, 60):
+        leader.raft.commit_index = leader.raft.progress["a"].match = leader.raft.progress["b"].match = index
+        leader.raft.progress["c"].match = index - lag if index > 40 else 0
+        leader.run(STEP_EVERY_MS)
+    assert leader.run(0) == entries
+
+
+@pytest.mark.parametrize("begins", [True, False])
+def test_a_leader_that_leaves_offers_its_leadership_once(begins: bool) -> None:
+    """If the transfer does not begin, or fails, it removes itself."""
+    leader = Leader(LEAVES, B, NEW._replace(goal=LEARNER))
+    leader.raft.configuration = Configuration(("b",), ("c",), ("a", "b"))
+    leader.hand_over.side_effect = lambda raft: setattr(raft, "is_transferring", begins)
+    assert leader.run(STEP_EVERY_MS) == (0 if begins else 1)
+    leader.raft.is_transferring = False
+    assert (leader.run(ELECTION_MS), leader.hand_over.call_count) == (1, 1)

@@ -1,0 +1,152 @@
+"""
+A member that leads, loses the leadership with requests under way and leads again keeps nothing of its first
+term.
+"""
+
+from __future__ import annotations
+
+from coordlib.config.model import Tuning
+from coordlib.machine import commands
+from coordlib.machine.limits import Limits
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.membership import Membership
+from coordlib.raft.messages import EntryKind
+from coordlib.storage.memory import MemoryEvents
+from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind
+from tests.unit.node.member.test_requests import TIMING, TTL_MS, Leader, put
+
+TUNING = Tuning(requests_held_max=4, lock_waits_max=2, expire_batch_max=1)
+LIMITS = Limits(replies_max=4, state_size_bytes_max=1000)
+
+
+class Terms:
+    """
+    A leader with requests in every stage, which is deposed and elected again.
+
+    Its uncommitted entries are lost, so that new ones get the same indexes.
+    """
+
+    def __init__(self) -> None:
+        self.leader = Leader(TUNING, LIMITS)
+        self.leader.apply()
+        self.asked: list[int] = []
+        self.answers: list[tuple[int, Reply]] = []
+
+    def ask(self, kind: int, body: bytes = b"", *, session: int = 0, sequence: int = 0) -> None:
+        self.asked.append(self.leader.ask(kind, body, session=session, sequence=sequence))
+        self.note_answers()
+
+    def note_answers(self) -> None:
+        replies, self.leader.service.replies = self.leader.service.replies, {}
+        self.answers += [(reply.request_id, reply) for batch in replies.values() for reply in batch]
+
+    def wait(self, session: int) -> None:
+        self.ask(RequestKind.WAIT, Locks.acquisition.encode(b"x", session, 1), session=session, sequence=1)
+
+    def lead(self) -> None:
+        """Play the first term up to its end."""
+        leader = self.leader
+        self.busy, self.waiting, self.silent, self.late = [leader.open() for _ in range(4)]
+        for session in (self.busy, self.waiting):
+            self.ask(RequestKind.COMMAND, Locks.acquire.encode(b"x"), session=session, sequence=1)
+        leader.apply()
+        self.wait(self.waiting)
+        leader.apply()
+        leader.pass_time(TTL_MS // 2 + 100)  # the time that is left is logged
+        leader.apply()
+        self.ask(RequestKind.COMMAND, put(), session=self.busy, sequence=2)
+        self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+        leader.commit()  # neither is answered before it is applied
+        unapplied = leader.log.committed.popleft()  # further commands would wait for it
+        for session in (self.busy, self.waiting, self.late):
+            self.ask(RequestKind.KEEP_ALIVE, session=session)  # each waits until the logged time is cleared
+        leader.pass_time(TTL_MS // 2)  # the expiry of the silent session is appended, not applied
+        self.ask(RequestKind.KEEP_ALIVE, session=self.silent)
+        for sequence in (3, 4):
+            self.ask(RequestKind.COMMAND, put(b"v" * 300), session=self.busy, sequence=sequence)
+        leader.log.committed.appendleft(unapplied)
+        self.ask(RequestKind.COMMAND, put(), session=self.busy, sequence=5)  # waits in the scheduler
+        self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+
+    def follow(self) -> None:
+        """
+        Let n2 lead, which has only the committed entries. This member leads again for a moment in between.
+        """
+        leader, log = self.leader, self.leader.log
+        log.last_index -= len(log.proposed)
+        log.proposed.clear()
+        leader.elect("n2")
+        leader.scheduler.serve(leader.now)
+        for command in (Sessions.expire.encode([self.silent]), Sessions.checkpoint.encode([(self.late, -1)])):
+            log.append(EntryKind.COMMAND, commands.pack_entry(leader.now, 0, 0, 0, command))
+        leader.apply()
+        leader.elect("n1")
+        self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+        leader.elect("n2")
+        leader.apply()
+        self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+        assert self.answers[-1][1][1:] == (ReplyStatus.NOT_LEADER, b"n2")
+        leader.pass_time(200)
+        leader.apply()
+
+    def lead_again(self) -> None:
+        leader = self.leader
+        leader.elect()
+        self.ask(RequestKind.COMMAND, put(), session=self.busy, sequence=3)
+        leader.apply()
+        for sequence in (3, 4, 5):
+            self.ask(RequestKind.COMMAND, put(b"w" * 300), session=self.busy, sequence=sequence)
+        for session in (self.busy, self.waiting, self.late):
+            self.ask(RequestKind.KEEP_ALIVE, session=session)
+        leader.apply()
+        for _ in range(TUNING.requests_held_max + 1):
+            self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+        leader.apply()
+        for _ in range(TUNING.lock_waits_max + 1):
+            self.wait(self.waiting)
+            leader.apply()
+        leader.pass_time(TTL_MS + 200)
+        leader.apply()
+        leader.pass_time(200)
+        leader.apply()
+        self.note_answers()
+
+
+def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
+    """A member that leads again answers and logs the same as one that leads for the first time."""
+    second, first = Terms(), Terms()
+    for terms in (second, first):
+        terms.lead()
+        terms.follow()
+        assert sorted(terms.asked) == sorted(
+            request_id for request_id, _ in terms.answers if request_id != NOTICE_ID
+        )
+        terms.asked.clear()
+        terms.answers.clear()
+    leader = first.leader
+    leader.timers.remove(leader.group.timers)
+    leader.group = ConsensusGroup(
+        leader.log,
+        leader.machine,
+        MemoryEvents(),
+        Membership("n1", {"n1": ""}),
+        TIMING,
+        TUNING,
+        leader.scheduler,
+        leader.now,
+    )
+    leader.service = leader.group.service
+    leader.timers.add(leader.group.timers)
+    for terms in (second, first):
+        terms.lead_again()
+        assert sorted(terms.asked) == sorted(
+            request_id for request_id, _ in terms.answers if request_id != NOTICE_ID
+        )
+    assert second.answers == first.answers
+    assert second.leader.log.last_index == first.leader.log.last_index
+    assert second.leader.machine.digest() == first.leader.machine.digest()
+    assert {reply.status for _, reply in second.answers} == {ReplyStatus.OK, ReplyStatus.ERROR}
+    assert not list(second.leader.machine.sessions.live())

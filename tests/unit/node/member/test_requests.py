@@ -1,0 +1,504 @@
+"""
+The leader's part of requests and sessions: requests are held and answered once, sessions are kept alive and
+expire.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from coordlib.cbor import encode
+from coordlib.config.model import Timing, Tuning
+from coordlib.errors import CoordError, LockTimeout, Overloaded, SessionExpired, UsageError
+from coordlib.machine import Machine, commands
+from coordlib.machine.limits import Limits
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.machine.transactions import Transactions
+from coordlib.node.effects import Asker
+from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.membership import Membership
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.node.timers import TimerScheduler
+from coordlib.storage.memory import MemoryEvents
+from coordlib.wire.messages import TRANSACTION_COUNTS, Reply, ReplyStatus, RequestKind, WireRequest
+from tests.simulation.locks import acquire_gen
+from tests.support.harnesses.node import follower_of, leader_of, run, running
+from tests.support.harnesses.scripted_log import Log
+
+TTL_MS = 4000
+TIMING = Timing(session_ttl_ms=TTL_MS)
+DEFAULTS = Tuning()
+
+
+class Leader:
+    """A group of one member, which applies its log when the test says so."""
+
+    def __init__(self, tuning: Tuning = DEFAULTS, limits: Limits | None = None) -> None:
+        self.now = 1000
+        self.log = Log()
+        self.machine = Machine(limits)
+        self.worked_ms = 0
+        self.scheduler = WorkScheduler("n1", tuning, lambda: self.worked_ms)
+        membership = Membership("n1", {"n1": ""})
+        self.group = ConsensusGroup(
+            self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.scheduler, self.now
+        )
+        self.service = self.group.service
+        self.timers = TimerScheduler()
+        self.timers.add(self.group.timers)
+        self.request_id = 0
+        self.elect()
+
+    def elect(self, leader: str = "n1", *, knows_time: bool = True) -> None:
+        self.log.elect(leader)
+        self.group.take_news(self.now)
+        if knows_time:
+            self.service.observe_clock("n1", self.now, self.now)
+
+    def commit(self) -> None:
+        """Commit the log and confirm reads, but apply nothing."""
+        self.log.commit()
+        if self.log.has_news:
+            self.group.take_news(self.now)
+
+    def apply(self) -> None:
+        """Commit and apply everything, and answer."""
+        for _ in range(3):
+            self.commit()
+            self.group.apply(self.now)
+
+    def ask(
+        self,
+        kind: int,
+        body: bytes = b"",
+        *,
+        source: Asker = b"client",
+        session: int = 0,
+        sequence: int = 0,
+        acknowledged: int = 0,
+    ) -> int:
+        self.request_id += 1
+        request = WireRequest(self.request_id, kind, session, sequence, acknowledged, body)
+        self.service.handle(source, [request], self.now)
+        return self.request_id
+
+    def replies(self) -> dict[int, Reply]:
+        replies, self.service.replies = self.service.replies, {}
+        return {reply.request_id: reply for batch in replies.values() for reply in batch}
+
+    def open(self) -> int:
+        """Open a session through the log and return its id."""
+        nonce = b"%016d" % self.request_id
+        asked = self.ask(RequestKind.COMMAND, Sessions.open.encode(nonce, TTL_MS, "worker"))
+        self.apply()
+        session = commands.decode_reply(self.replies()[asked].body)[0]
+        assert isinstance(session, int)
+        return session
+
+    def keep_alive(self, session: int) -> int:
+        return self.ask(RequestKind.KEEP_ALIVE, session=session)
+
+    def pass_time(self, elapsed_ms: int) -> None:
+        """Pass the time in steps, as on a running node."""
+        end = self.now + elapsed_ms
+        while self.now < end:
+            self.now = min(end, self.now + 100)
+            self.timers.run(self.now)
+
+
+def ready_leader(tuning: Tuning = DEFAULTS) -> Leader:
+    leader = Leader(tuning)
+    leader.apply()
+    assert leader.service.is_ready
+    return leader
+
+
+def remaining_ms(leader: Leader, session: int) -> int | None:
+    """Return the logged rest of the session's TTL, or None for all of it."""
+    (found,) = [item for item in leader.machine.sessions.live() if item.session == session]
+    return found.remaining_ms
+
+
+def error_of(reply: Reply) -> CoordError:
+    assert reply.status == ReplyStatus.ERROR
+    error = commands.error_reply(reply.body)
+    assert error is not None
+    return error
+
+
+def put(value: bytes = b"v") -> bytes:
+    return Maps.put.encode(b"m", b"k", value)
+
+
+def test_requests_are_held_until_the_time_is_known() -> None:
+    """The first leader of a cluster would log the year 1970 before it has heard the clocks of a quorum."""
+    leader = Leader()
+    leader.elect("n2")
+    leader.elect(knows_time=False)
+    asked = leader.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+    leader.apply()
+    assert not leader.service.is_ready
+    assert leader.replies() == {}
+    leader.service.observe_clock("n1", 1_700_000_000_000, leader.now)
+    leader.commit()
+    leader.apply()
+    assert leader.replies()[asked].status == ReplyStatus.OK
+
+
+def test_too_many_held_requests_are_refused() -> None:
+    """A request beyond `requests_held_max` is refused with `Overloaded`."""
+    room = 5
+    leader = Leader(Tuning(requests_held_max=room))
+    leader.service.handle(
+        b"client", [WireRequest(i, RequestKind.COMMAND, 0, 0, 0, b"") for i in range(room)], 0
+    )
+    asked = leader.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
+    assert isinstance(error_of(leader.replies()[asked]), Overloaded)
+
+
+def test_a_leader_tells_what_time_it_would_log_now() -> None:
+    """`clock` returns the time of the next entry, not that of the last one, which may be old."""
+    leader = ready_leader()
+    leader.open()
+    logged = leader.machine.elapsed_ms
+    leader.pass_time(TTL_MS // 4)
+    leader.apply()
+    asked = leader.ask(RequestKind.QUERY, Transactions.clock.encode())
+    leader.apply()
+    assert commands.decode_reply(leader.replies()[asked].body)[0] == logged + TTL_MS // 4
+    assert leader.machine.elapsed_ms == logged
+    assert commands.decode_reply(leader.machine.query(Transactions.clock.encode()))[0] == logged
+
+
+def test_a_copy_of_a_request_is_attached_to_the_first() -> None:
+    """Two copies of a request make one entry in the log, and each gets an answer."""
+    leader = ready_leader()
+    session = leader.open()
+    before = leader.log.last_index
+    first = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1, source=("n2", b"route"))
+    second = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1, source=b"route")
+    assert leader.log.last_index == before + 1
+    leader.apply()
+    replies = leader.replies()
+    assert replies[first].body == replies[second].body
+    third = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
+    assert leader.log.last_index == before + 1
+    assert leader.replies()[third].body == replies[first].body
+
+
+def test_commands_make_room_when_they_are_applied() -> None:
+    """Pending commands count towards the limits of the session and of the state until they are applied."""
+    leader = Leader(limits=Limits(replies_max=3, state_size_bytes_max=1000))
+    leader.apply()
+    session = leader.open()
+    for sequence in range(1, 21, 2):
+        asked = [
+            leader.ask(
+                RequestKind.COMMAND,
+                put(b"v" * (300 + number)),
+                session=session,
+                sequence=number,
+                acknowledged=sequence,
+            )
+            for number in (sequence, sequence + 1)
+        ]
+        leader.apply()
+        replies = leader.replies()
+        assert all(commands.is_success(replies[number].body) for number in asked)
+
+
+def test_an_unknown_session_is_refused_and_not_appended() -> None:
+    """Commands of unknown sessions and internal commands are refused without an entry in the log."""
+    leader = ready_leader()
+    before = leader.log.last_index
+    asked = leader.ask(RequestKind.COMMAND, put(), session=999, sequence=1)
+    assert leader.replies() == {}  # not before the leader has confirmed its leadership
+    leader.apply()
+    assert isinstance(error_of(leader.replies()[asked]), SessionExpired)
+    asked = leader.ask(RequestKind.COMMAND, Sessions.expire.encode([1]))
+    assert isinstance(error_of(leader.replies()[asked]), UsageError)
+    asked = leader.ask(99)
+    assert isinstance(error_of(leader.replies()[asked]), UsageError)
+    assert leader.log.last_index == before
+
+
+@pytest.mark.parametrize("kind", [RequestKind.COMMAND, RequestKind.KEEP_ALIVE])
+def test_a_leader_that_was_deposed_unawares_calls_no_session_ended(kind: int) -> None:
+    """
+    A deposed leader does not know sessions that were opened since, so it must not end them.
+
+    Found by seed 276: a member that woke after ten seconds ended the session of its first caller.
+    """
+    leader = ready_leader()
+    before = leader.log.last_index
+    asked = leader.ask(kind, put() if kind == RequestKind.COMMAND else b"", session=999, sequence=1)
+    assert leader.replies() == {}
+    leader.elect("n2")
+    assert leader.replies()[asked].status == ReplyStatus.NOT_LEADER
+    assert leader.log.last_index == before
+
+
+def test_a_session_that_came_while_it_was_asked_for_is_served() -> None:
+    """A command that arrives before its session is opened is carried out after the opening."""
+    leader = ready_leader()
+    before = leader.log.last_index
+    leader.ask(RequestKind.COMMAND, Sessions.open.encode(b"%016d" % 7, TTL_MS, "worker"))
+    asked = leader.ask(RequestKind.COMMAND, put(), session=before + 1, sequence=1)
+    leader.apply()
+    assert commands.is_success(leader.replies()[asked].body)
+
+
+def test_a_follower_points_to_the_leader() -> None:
+    """It answers nothing itself, and names the leader."""
+    member = ready_leader()
+    member.elect("n2")
+    asked = member.ask(RequestKind.QUERY)
+    reply = member.replies()[asked]
+    assert (reply.status, reply.body) == (ReplyStatus.NOT_LEADER, b"n2")
+
+
+def test_a_silent_session_expires_and_its_lock_passes_on() -> None:
+    """A silent session expires soon after its TTL, and not before."""
+    leader = ready_leader()
+    dead, waiting = leader.open(), leader.open()
+    leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=dead, sequence=1)
+    leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=waiting, sequence=1)
+    leader.apply()
+    wait = leader.ask(
+        RequestKind.WAIT, Locks.acquisition.encode(b"a", waiting, 1), session=waiting, sequence=1
+    )
+    leader.apply()
+    assert wait not in leader.replies()
+    for _ in range(3):
+        leader.pass_time(TTL_MS // 3 - 100)
+        leader.keep_alive(waiting)
+        leader.apply()
+        assert leader.machine.sessions.is_alive(dead)
+    leader.pass_time(400)
+    leader.apply()
+    assert not leader.machine.sessions.is_alive(dead)
+    assert leader.machine.sessions.is_alive(waiting)
+    assert commands.decode_reply(leader.replies()[wait].body)[0] == "held"
+
+
+def test_a_keep_alive_behind_an_expire_waits_for_its_outcome() -> None:
+    """An answer to the keep-alive would prolong a session whose expiry is already in the log."""
+    leader = ready_leader()
+    session = leader.open()
+    leader.pass_time(TTL_MS + 100)  # the expiry is in the log, and not applied
+    leader.replies()
+    asked = leader.keep_alive(session)
+    leader.service.settle(leader.now)
+    assert leader.replies() == {}
+    leader.apply()
+    assert isinstance(error_of(leader.replies()[asked]), SessionExpired)
+
+
+def test_the_rates_of_a_session_last_until_its_next_keep_alive_or_its_end() -> None:
+    leader = ready_leader()
+    idle, dead = leader.open(), leader.open()
+    for session in (idle, dead):
+        leader.ask(RequestKind.KEEP_ALIVE, TRANSACTION_COUNTS.pack(10, 1, 2500), session=session)
+    leader.keep_alive(idle)
+    assert leader.service.transaction_rates == {dead: (240, 24)}
+    leader.pass_time(TTL_MS + 100)
+    leader.apply()
+    assert leader.service.transaction_rates == {}
+
+
+def test_half_the_ttl_of_silence_is_logged_and_cleared_by_a_keep_alive() -> None:
+    """The logged rest of a TTL outlives changes of the leader, and a keep-alive clears it."""
+    leader = ready_leader()
+    session = leader.open()
+    leader.pass_time(TTL_MS // 2 + 100)
+    leader.apply()
+    remaining = remaining_ms(leader, session)
+    assert remaining is not None
+    assert remaining <= TTL_MS // 2
+    asked = leader.keep_alive(session)
+    assert leader.replies() == {}
+    leader.apply()
+    assert remaining_ms(leader, session) is None
+    assert leader.replies()[asked].status == ReplyStatus.OK
+
+
+def test_a_keep_alive_between_a_checkpoint_and_its_application_waits_for_the_clearing() -> None:
+    """
+    An earlier answer would promise a whole TTL, while the log gives the next leader half of it.
+
+    The checkpoint is committed and not yet applied when the keep-alive comes.
+    """
+    leader = ready_leader()
+    session = leader.open()
+    leader.pass_time(TTL_MS // 2 + 100)
+    asked = leader.keep_alive(session)
+    leader.service.settle(leader.now)
+    leader.commit()
+    assert leader.replies() == {}
+    leader.apply()
+    assert remaining_ms(leader, session) is None
+    assert leader.replies()[asked].status == ReplyStatus.OK
+
+
+def test_keep_alives_share_a_quorum_round_that_begins_after_they_arrived() -> None:
+    leader = ready_leader()
+    first, *others = [leader.open() for _ in range(4)]
+    alone = leader.keep_alive(first)
+    waiting = [leader.keep_alive(session) for session in others]
+    leader.apply()
+    leader.timers.run(leader.now)
+    assert list(leader.replies()) == [alone]
+    assert leader.timers.deadline == leader.now + TTL_MS // 100
+    leader.pass_time(TTL_MS // 100)
+    assert leader.replies() == {}
+    leader.commit()
+    assert [id for id, reply in leader.replies().items() if reply.status == ReplyStatus.OK] == waiting
+
+
+@pytest.mark.parametrize("has_noticed", [False, True])
+def test_a_keep_alive_that_waits_for_its_round_goes_to_the_next_leader(has_noticed: bool) -> None:
+    leader = ready_leader()
+    session = leader.open()
+    leader.keep_alive(session)
+    waiting = leader.keep_alive(session)
+    leader.log.elect("n2")
+    if has_noticed:
+        leader.group.take_news(leader.now)
+    leader.pass_time(TTL_MS // 100)
+    assert leader.replies()[waiting] == Reply(waiting, ReplyStatus.NOT_LEADER, b"n2")
+
+
+def test_a_fleet_that_falls_silent_is_logged_in_batches() -> None:
+    leader = ready_leader()
+    for _ in range(320):
+        leader.open()
+        leader.pass_time(1)
+    index = leader.log.last_index
+    while leader.machine.sessions:
+        leader.pass_time(max(1, leader.timers.deadline - leader.now))
+        leader.apply()
+    assert leader.log.last_index - index < 200  # of 640, with a checkpoint and an expiry for each
+
+
+def test_a_new_leader_counts_the_whole_ttl_or_what_was_logged() -> None:
+    """A session lives at least for its TTL, or for the logged rest of it, under each new leader."""
+    leader = ready_leader()
+    quiet, lively = leader.open(), leader.open()
+    leader.pass_time(TTL_MS // 4)
+    leader.keep_alive(lively)
+    leader.pass_time(TTL_MS // 4 + 200)
+    leader.apply()
+    leader.elect("n2")
+    leader.elect()
+    leader.apply()
+    leader.pass_time(TTL_MS // 2 + 100)
+    leader.apply()
+    assert not leader.machine.sessions.is_alive(quiet)
+    assert leader.machine.sessions.is_alive(lively)
+
+
+def test_losing_the_leadership_answers_everybody() -> None:
+    """
+    A proposed command is answered with UNKNOWN, because it may still commit, and a wait with NOT_LEADER.
+    """
+    leader = ready_leader()
+    session = leader.open()
+    proposed = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
+    wait = leader.ask(RequestKind.WAIT, Locks.acquisition.encode(b"a", session, 9), session=session)
+    leader.commit()
+    leader.elect("n3")
+    replies = leader.replies()
+    assert (replies[proposed].status, replies[proposed].body) == (ReplyStatus.UNKNOWN, b"n3")
+    assert replies[wait].status == ReplyStatus.NOT_LEADER
+    assert not leader.service.is_ready
+
+
+def test_a_source_that_is_gone_gets_no_answer() -> None:
+    """The waits of a lost connection are removed, and the client asks again over a new one."""
+    leader = ready_leader()
+    session = leader.open()
+    leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=session, sequence=1)
+    leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=session, sequence=2)
+    leader.apply()
+    query = Locks.acquisition.encode(b"a", session, 2)
+    gone = leader.ask(RequestKind.WAIT, query, session=session, sequence=2, source=b"gone")
+    there = leader.ask(RequestKind.WAIT, query, session=session, sequence=2, source=b"there")
+    leader.apply()
+    leader.replies()
+    leader.service.source_gone(b"gone")
+    leader.ask(RequestKind.COMMAND, Locks.release.encode(b"a", 1), session=session, sequence=3)
+    leader.apply()
+    replies = leader.replies()
+    assert there in replies
+    assert gone not in replies
+
+
+def test_a_command_that_is_too_large_for_every_member_is_answered_with_its_outcome() -> None:
+    """After a refusal, a client that has sent it twice could not tell what became of the first attempt."""
+    leader = Leader(limits=Limits(value_size_bytes_max=4))
+    leader.apply()
+    asked = leader.ask(RequestKind.COMMAND, put(b"large"), session=leader.open(), sequence=1)
+    reply = leader.replies()[asked]
+    assert reply.status == ReplyStatus.OK
+    assert isinstance(commands.error_reply(reply.body), UsageError)
+
+
+def test_garbage_is_an_answer_and_not_an_exception() -> None:
+    """Malformed requests of every kind are answered with an error."""
+    leader = ready_leader()
+    session = leader.open()
+    for kind in (RequestKind.COMMAND, RequestKind.QUERY, RequestKind.WAIT, RequestKind.COPY_QUERY):
+        for body in (b"", b"\xff", encode([]), encode([1, 2, 3]), encode({}), encode(["x"])):
+            leader.ask(kind, body, session=session, sequence=1)
+    leader.apply()
+    assert len(leader.replies()) == 24
+
+
+def test_commands_that_come_during_a_hand_over_go_to_the_next_leader() -> None:
+    """Commands during a hand-over are not appended, and are answered with NOT_LEADER."""
+    leader = ready_leader()
+    session = leader.open()
+    before = leader.log.last_index
+    leader.log.is_handing_over = True
+    asked = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
+    assert leader.replies()[asked].status == ReplyStatus.NOT_LEADER
+    assert leader.log.last_index == before
+    leader.log.is_handing_over = False  # the hand-over failed: the same leader takes them
+    again = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
+    leader.apply()
+    assert leader.replies()[again].status == ReplyStatus.OK
+
+
+def test_an_expiry_of_many_that_is_refused_is_tried_again_in_a_while() -> None:
+    """A leader that cannot append the expiry waits before it tries again, and does not spin."""
+    leader = ready_leader(Tuning(expire_batch_max=4))
+    sessions = [leader.open() for _ in range(6)]
+    leader.pass_time(TTL_MS - 200)
+    leader.apply()
+    leader.log.is_full = True
+    leader.pass_time(400)
+    assert leader.service.expiry_timer.at > leader.now
+    leader.log.is_full = False
+    leader.pass_time(200)
+    leader.apply()
+    assert not any(leader.machine.sessions.is_alive(session) for session in sessions)
+
+
+def test_a_wait_ends_with_the_acquisition_that_is_withdrawn() -> None:
+    """
+    A leader would otherwise keep each wait that timed out until its session ends, and refuse new ones. Found
+    by seed 0.
+    """
+    with running(1) as world:
+        leader = leader_of(world)
+        other = follower_of(world)
+        run(other, acquire_gen(other.application, "door", None))
+        for member in (leader, other):
+            with pytest.raises(LockTimeout):
+                run(member, acquire_gen(member.application, "door", 0.05))
+        world.run(1000)
+        service = leader.service
+        assert service is not None
+        assert (service._waits, service._waits_count) == ({}, 0)

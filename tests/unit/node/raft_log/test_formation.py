@@ -1,0 +1,348 @@
+"""
+Formation of a cluster, joining it, and refusal of wrong disks, with real kernels in the simulated world.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from coordlib.api.maps.map import _MapBase
+from coordlib.cbor import decode
+from coordlib.machine import commands
+from coordlib.machine.effects import Applied
+from coordlib.machine.sessions import Sessions
+from coordlib.node.effects import Effects
+from coordlib.node.membership import Membership
+from coordlib.node.raft_log.own_disk import OwnDisk
+from coordlib.node.raft_log.peers import Peers
+from coordlib.raft.messages import Entry, EntryKind
+from coordlib.storage.base import DiskIdentity
+from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
+from coordlib.testing.simulation.surroundings import NetworkProfile
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import Announce, Form, Profile, Refusal
+from tests.support.harnesses.node import (
+    PATIENCE_MS,
+    all_work,
+    follower_of,
+    leader_of,
+    lose_frames,
+    make_kernel,
+    running,
+    start_all,
+)
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with World(1) as world:
+        yield world
+
+
+def formed(world: World) -> set[bytes]:
+    """Return the ids of all formed clusters."""
+    return {p.kernel.peers.disk.identity.cluster_uuid for p in world.up_members if p.kernel.is_formed}
+
+
+def event_names(process: MemberProcess) -> list[str]:
+    return [event.name for event in process.events]
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 5])
+def test_empty_members_form_one_cluster(count: int) -> None:
+    """All members join one cluster, in which the disk of each is recorded."""
+    with running(3, members=count) as world:
+        assert len(formed(world)) == 1
+        disks = {dict(p.kernel.membership.disks)[name] for p in world.up_members for name in world.members}
+        assert len(disks) == count
+
+
+@pytest.mark.parametrize("sender", ["n1", "n2", "n3"])
+def test_a_member_whose_word_was_lost_is_asked_again(world: World, sender: str) -> None:
+    """A member asks again if one frame was lost while its connection stayed. Found by seed 91."""
+    lost: list[str] = []
+
+    def is_lost(receiver: str, messages: list[Any]) -> bool:
+        if any(isinstance(m, Announce) and m.cluster_uuid for m in messages) and receiver not in lost:
+            lost.append(receiver)
+            return True
+        return False
+
+    world.start_all()
+    lose_frames(world.member(sender), is_lost)
+    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    assert sorted(lost) == [name for name in world.members if name != sender]
+    world.run(3000)
+    for process in world.up_members:
+        assert all(peer.is_trusted for peer in process.kernel.peers.known.values())
+
+
+def test_bootstrap_alone_forms_nothing(world: World) -> None:
+    """One of three members is no quorum, so it forms no cluster."""
+    world.start_member("n2", bootstrap=True)
+    world.run(PATIENCE_MS)
+    assert formed(world) == set()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_crashes_in_the_middle_of_forming_leave_one_cluster(seed: int) -> None:
+    """Members crash at random writes and restart, and still all join the same cluster."""
+    with World(seed) as world:
+        chance = world.choices.stream("test")
+        world.start_all()
+        for _ in range(4):
+            victim = chance.choice(world.up_members)
+            victim.crash_within(12)
+            world.run(chance.randint(1, 60))
+            if victim.is_up:
+                victim.crash()
+            world.run(chance.randint(1, 100))
+            world.start_member(victim.name)
+        assert world.run(PATIENCE_MS, lambda: all_work(world)), [
+            p.kernel.log.problems() for p in world.up_members
+        ]
+        assert len(formed(world)) == 1
+        assert world.fatal == []
+
+
+@pytest.mark.parametrize("is_away", [False, True])
+def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(
+    world: World, is_away: bool
+) -> None:
+    """Members that restart without the record of a disk learn of it from the member itself."""
+    for name in ("n1", "n2"):
+        world.start_member(name, bootstrap=True)
+    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    if is_away:
+        # n1 was away when the disk of n3 was recorded, so only n2 and n3 know the record.
+        world.member("n1").kill()
+    world.start_member("n3")
+    if is_away:
+        world.run(2000)
+        world.start_member("n1")
+    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    assert world.run(PATIENCE_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
+    third = world.member("n3")
+    if third is not world.leader:
+        leader = world.leader
+        assert leader is not None and leader.raft is not None
+        leader.raft.transfer_leadership("n3")
+        leader.wake()
+        assert world.run(PATIENCE_MS, lambda: third.is_leader)
+    assert third.raft is not None
+    term = third.raft.term
+    world.member("n1").crash()
+    world.run(100)
+    back = world.start_member("n1")
+    assert world.run(3000, lambda: back.kernel.has_usable_leader), back.kernel.status(back.clock())[
+        "problems"
+    ]
+    assert third.is_leader and third.raft.term == term
+    assert back.kernel.status(back.clock())["problems"] == []
+    assert world.fatal == []
+
+
+def test_a_disk_that_was_recorded_later_is_known_after_a_restart_of_all() -> None:
+    """
+    The last member's disk is known before any snapshot and without one of the founders.
+
+    Found by seeds 80, 416, 578, 798 and 946.
+    """
+    with World(1, members=4) as world:
+        for name in ("n1", "n2", "n3"):
+            world.start_member(name, bootstrap=True)
+        assert world.run(PATIENCE_MS, lambda: all_work(world))
+        world.start_member("n4")
+        assert world.run(PATIENCE_MS, lambda: all_work(world))
+        assert world.run(PATIENCE_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
+        assert [p.name for p in world.up_members if p.kernel.peers.disk.identity.recorded] == [
+            "n1",
+            "n2",
+            "n3",
+            "n4",
+        ]
+        for process in world.up_members:
+            process.crash()
+        for name in ("n1", "n2", "n4"):
+            world.start_member(name)
+        assert world.run(PATIENCE_MS, lambda: all_work(world))
+        assert world.fatal == []
+
+
+def _disks(process: MemberProcess) -> list[bytes]:
+    return [disk_id for _, _, disk_id in process.machine.members()]
+
+
+def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> None:
+    """A refusal of an earlier run on a wiped directory does not stop the run on the restored one."""
+    start_all(world)
+    member = world.member("n2")
+    member.kernel.peer_messages(
+        "n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock()
+    )
+    assert member.kernel.counters["stale_refusals"] == 1
+
+
+def test_a_member_of_another_cluster_is_told_apart(world: World) -> None:
+    """Members of two clusters do not join each other, do not stop, and report the reason."""
+    start_all(world)
+    with running(2) as other:
+        other.member("n3").kill()
+        stranger = other.disks["n3"]
+    world.member("n3").kill()
+    world.disks["n3"] = stranger
+    lost = world.start_member("n3")
+    world.run(3000)
+    assert world.fatal == []
+    assert [process.name for process in world.up_members if process.kernel.has_usable_leader] == ["n1", "n2"]
+    for process, peer in ((world.member("n1"), "n3"), (lost, "n1")):
+        assert "belongs to another cluster" in process.kernel.peers.known[peer].problem
+
+
+def test_members_with_different_lists_do_not_form(world: World) -> None:
+    """Members report how their lists differ."""
+    for name in ("n1", "n2"):
+        world.start_member(name)
+    names = world.members
+    world.members = {**names, "n4": "memory://n4"}
+    world.start_member("n3")
+    world.members = names
+    world.run(PATIENCE_MS)
+    assert formed(world) == set()
+    assert "members.differ" in event_names(world.member("n1"))
+    assert "a different list of members" in world.member("n1").kernel.log.problems()[-1]
+
+
+def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world: World) -> None:
+    """It announces the founders of that cluster. After a restore, these differ from all settings."""
+    world.start_member("n1")
+    peers = world.member("n1").kernel.peers
+    announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
+    assert not peers.record_announcement("n2", announce)
+    assert "waiting to join" in peers.known["n2"].problem
+
+
+def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) -> None:
+    """
+    An old copy of a disk has lost acknowledged entries, so its member must not vote for their loss.
+
+    It catches up from the others and votes again.
+    """
+    start_all(world)
+    world.run(500)
+    # The member must be a follower, because the leader remembers what followers acknowledged.
+    member = follower_of(world)
+    name = member.name
+    old = world.disks[name].clone()
+    client = world.start_client("c1")
+    assert world.run(5000, lambda: client.kernel.has_usable_leader)
+    world.run(500)
+    member.kill()
+    world.disks[name] = old
+    world.start_member(name)
+    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    others = [process for process in world.up_members if process.name != name]
+    assert any("disk.behind" in event_names(process) for process in others)
+    leader = leader_of(world)
+    assert world.run(
+        5000,
+        lambda: (
+            world.member(name).machine.applied_index == leader.machine.applied_index
+            and not any(p.kernel.peers.known[name].is_behind for p in others)
+        ),
+    )
+    assert world.fatal == []
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_something(count: int) -> None:
+    """
+    A member's log has grown since it started, so its first announcement proves no loss. Found by seed 2208.
+    """
+    with running(5, members=count, network=NetworkProfile(late_chance=0.0)) as world:
+        leader = leader_of(world)
+        other, *rest = [process for process in world.up_members if process is not leader]
+        for process in rest:
+            process.crash()
+        application = leader.application
+        world.run(1500)
+        pairs = [(leader.name, other.name), (other.name, leader.name)]
+        world.hold_all(pairs)
+        for number in range(3):  # the leader's log becomes the longer one: it needs the other's vote
+            application.start_operation(_MapBase(application, "m")._put_gen("k", number, None))
+        world.run(50)
+        for link in world.links():
+            if link.dialer.process is leader and link.endpoint == world.members[other.name]:
+                link.dialer.reset(link)
+        world.run(3000)
+        world.release_all(pairs)
+        assert world.run(5000, lambda: all_work(world))
+        assert not any(event_names(process).count("disk.behind") for process in world.up_members)
+
+
+def test_the_first_commands_of_a_new_cluster_are_dated_right(world: World) -> None:
+    """
+    A new leader opens sessions only after it has heard the clocks of a quorum, so their date is right.
+    """
+    for name in world.members:
+        world.start_member(name)
+        world.application(name)
+    dates: list[int] = []
+
+    def opened(name: str, entry: Entry, applied: Applied) -> None:
+        if entry.kind == EntryKind.COMMAND:
+            elapsed_ms, _, _, _, operation = commands.unpack_entry(entry.data)
+            if decode(operation)[0] == Sessions.open.number:
+                dates.append(elapsed_ms)
+
+    world.on_applied = opened
+    # Three members apply the opening of three sessions.
+    assert world.run(PATIENCE_MS, lambda: len(dates) >= 9)
+    assert all(abs(date - WALL_MS) < 60_000 for date in dates), dates
+
+
+@pytest.mark.parametrize("is_same_run", [True, False])
+def test_only_another_run_can_have_lost_what_was_acknowledged(is_same_run: bool) -> None:
+    """A late announcement of the same run is older than its acknowledgements, and proves no lost disk."""
+    out = Effects(0)
+    identity = DiskIdentity(1, "n1", b"1" * 16, "shop", b"c" * 16, ())
+    peers = Peers(Membership("n1", dict.fromkeys(("n1", "n2"), "")), OwnDisk(identity, out), out)
+    other = peers.known["n2"]
+    other.acknowledged, other.acknowledged_by = (2, 86), 7
+    other.incarnation = 7 if is_same_run else 8
+    peers.compare_position("n2", peers.announcement("n2")._replace(last_term=0, last_index=0))
+    assert other.is_behind is not is_same_run
+
+
+def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
+    """
+    The first announcement makes a member form the cluster. Others are answered when the identity is on disk.
+    """
+    kernel = make_kernel(3, now=0, wants_bootstrap=True)
+    theirs = Effects(0)
+    backer = DiskIdentity(1, "n2", b"2" * 16, "shop", b"", (), "n1")
+    other = Peers(Membership("n2", kernel.membership.configured), OwnDisk(backer, theirs), theirs)
+    kernel.peer_up("n2", 1, 0)
+    kernel.peer_incarnation("n2", 1)
+    kernel.tick(0)
+    announce = (0, other.announcement("n1"))
+    kernel.peer_messages("n2", [announce], 10)
+    effects = kernel.collect(10)
+    assert effects is not None
+    effects.sends, effects.identity = {}, None
+    kernel.tick(2000)
+    kernel.peer_messages("n2", [announce, announce], 2000)
+    effects = kernel.collect(2000)
+    assert effects is not None and effects.identity is not None and effects.identity.cluster_uuid
+    sent = [message for messages in effects.sends.values() for _, message in messages]
+    assert not any(isinstance(message, Form) or getattr(message, "cluster_uuid", b"") for message in sent), (
+        sent
+    )
+    identity, effects.identity, effects.sends = effects.identity, None, {}
+    kernel.identity_stored(identity, 2000)
+    effects = kernel.collect(2000)
+    assert effects is not None
+    assert [type(message) for _, message in effects.sends["n2"]][:3] == [Form, Profile, Announce]

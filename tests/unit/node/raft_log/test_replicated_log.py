@@ -1,0 +1,50 @@
+"""The Raft log of one group, on the members' own disks."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordlib.errors import StorageCorrupt
+from coordlib.machine import Machine
+from coordlib.node.effects import RECEIVED
+from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
+from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
+from coordlib.wire.messages import SnapshotChunk
+from tests.support.harnesses.node import NOW, make_kernel
+
+MEMBERS = ("n1", "n2", "n3")
+IDENTITY = DiskIdentity(
+    FORMAT_VERSION, "n1", b"1" * 16, "shop", b"c" * 16, (("n1", b"1" * 16), ("n2", b""), ("n3", b""))
+)
+
+
+def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
+    """The snapshot includes the entries that a follower has not applied yet."""
+    kernel, ahead = make_kernel(3, identity=IDENTITY), Machine()
+    log, peers, machine = kernel.raft_log, kernel.peers, kernel.group.machine
+    peers.known["n2"].is_trusted = True
+    log.committed.append(Entry(1, 1, EntryKind.COMMAND, b""))
+    ahead.skip(9)
+    data = ahead.begin_snapshot().next(1 << 20)
+    assert data is not None
+    meta = SnapshotMeta(9, 1, Configuration(MEMBERS))
+    assert log.receive("n2", SnapshotChunk(1, meta, len(data), 0, data), NOW)
+    log.tick(NOW)
+    log.snapshot_stored(RECEIVED, meta)
+    assert log.advance(NOW)
+    log.persisted()
+    assert not log.committed
+    assert log.restored is not None
+    log.restored.finish()
+    assert machine.applied_index == log.snapshot_index == 9
+
+
+def test_a_log_that_ends_before_its_snapshot_is_damage_and_not_a_bug() -> None:
+    """
+    Damage at the end of a log looks like a torn write, but a later snapshot shows that entries are missing.
+
+    The member stops with `StorageCorrupt`, not with the message of a bug. Found by seed 149 with `bit_rot`.
+    """
+    recovered = RecoveredGroup(HardState(4, "n2"), SnapshotMeta(40, 6, Configuration(MEMBERS)), [])
+    with pytest.raises(StorageCorrupt, match="log ends in term 4, before the snapshot at 40 of term 6"):
+        make_kernel(3, identity=IDENTITY, recovered=recovered)

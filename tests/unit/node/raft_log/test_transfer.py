@@ -1,0 +1,263 @@
+"""Transfers of snapshots between members, end to end in the simulated world."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any, cast
+
+import pytest
+
+from coordlib.config.model import Tuning
+from coordlib.machine import Limits, Machine
+from coordlib.machine.snapshots import SnapshotSource
+from coordlib.node.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
+from coordlib.node.raft_log.replicated_log import ReplicatedLog
+from coordlib.node.raft_log.transfer import SnapshotReceiver, SnapshotSenders
+from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
+from coordlib.raft.rawnode import RawNode
+from coordlib.storage.memory import MemoryEvents
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.surroundings import NetworkProfile
+from coordlib.testing.simulation.world import World
+from coordlib.wire.messages import SnapshotAck, SnapshotChunk
+from tests.support.harnesses.node import (
+    PATIENCE_MS,
+    follower_of,
+    installed,
+    is_level,
+    leader_of,
+    lose_frames,
+    running,
+    write,
+)
+from tests.support.harnesses.raft import make_node
+
+MANY = 40  # writes: more than `snapshot_entries`
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    """Return three members that compact their logs early and send snapshots in many pieces."""
+    with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
+        yield world
+
+
+def left_behind(world: World) -> MemberProcess:
+    """Kill a follower, and write until it needs a snapshot."""
+    away = follower_of(world)
+    away.kill()
+    write(leader_of(world), MANY)
+    return away
+
+
+def sent(world: World) -> int:
+    return sum(event.name == "snapshot.send" for p in world.up_members for event in p.events)
+
+
+@pytest.mark.parametrize(("piece_ms", "pieces_max"), [(0, 2), (40, 1)], ids=["fast disk", "slow disk"])
+def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(
+    world: World, piece_ms: int, pieces_max: int
+) -> None:
+    """So a large state does not delay a heartbeat. A turn has a second piece only to keep pace with the log."""
+    world.disk = replace(world.disk, piece_ms=piece_ms)
+    leader = leader_of(world)
+    disk = leader._disk
+    assert disk is not None
+    carry_out, take_turn = disk.carry_out, leader.take_turn
+    pieces = [0]
+    sizes: list[int] = []
+
+    def counted(effects: Sequence[DiskEffect], *more: Any) -> None:
+        written = [e.data for e in effects if isinstance(e, WriteSnapshot) and e.origin == OWN]
+        pieces[-1] += len(written)
+        sizes.extend(map(len, written))
+        carry_out(effects, *more)
+
+    def counted_turn() -> None:
+        pieces.append(0)
+        take_turn()
+
+    disk.carry_out = counted  # type: ignore[assignment,method-assign]  # looked at, not changed
+    leader.take_turn = counted_turn  # type: ignore[method-assign]  # looked at, not changed
+    write(leader, MANY)
+    assert sum(pieces) > 10
+    assert (max(pieces), max(sizes)) == (pieces_max, 2000)
+
+
+def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:
+    """The member gives up its own one, and goes on."""
+
+    class Endless:
+        is_closed = False
+
+        def next(self, size: int) -> bytes:
+            return bytes(size)
+
+        def close(self) -> None:
+            self.is_closed = True
+
+    away = left_behind(world)
+    back = world.start_member(away.name)
+    log, own = back.kernel.log, Endless()
+    assert isinstance(log, ReplicatedLog)
+    log.save_snapshot(log.raft.log.last_index, cast(SnapshotSource, own))
+    stored = log.snapshot_stored
+
+    def stored_early(origin: str, meta: SnapshotMeta) -> None:
+        log.tick(0)  # so the next piece of its own snapshot is still due
+        stored(origin, meta)
+
+    log.snapshot_stored = stored_early  # type: ignore[method-assign]
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert (installed(back), own.is_closed, world.fatal) == (1, True, [])
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_full_queue_holds_a_transfer_up_for_moments_and_nobody_else(seed: int) -> None:
+    """
+    Pieces that do not fit in the queue are sent again a little later, and other messages are not delayed.
+    """
+    tuning = Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=500)
+    with running(seed, tuning=tuning, network=NetworkProfile(bulk_queue_frames_max=2)) as world:
+        away = left_behind(world)
+        refused = world.counts["frames_refused"]
+        back = world.start_member(away.name)
+        assert world.run(5000, lambda: is_level(world) and installed(back) > 0)
+        assert 0 < world.counts["frames_refused"] - refused < 1000
+        # No member keeps a snapshot file open.
+        assert all(not process._disk._readers for process in world.up_members if process._disk)
+
+
+@pytest.mark.parametrize("what", [SnapshotChunk, SnapshotAck])
+@pytest.mark.parametrize("number", [0, 1, 3])
+def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(
+    world: World, what: type, number: int
+) -> None:
+    """A lost piece or answer is sent again before the transfer times out. Found by seed 1008."""
+    away = left_behind(world)
+    seen = 0
+
+    def is_lost(receiver: str, messages: list[Any]) -> bool:
+        nonlocal seen
+        is_counted = any(isinstance(message, what) for message in messages)
+        seen += is_counted
+        return is_counted and seen == number + 1
+
+    back = world.start_member(away.name)
+    for process in world.up_members:
+        lose_frames(process, is_lost)
+    began = sent(world)
+    assert world.run(5000, lambda: installed(back) > 0 and is_level(world))
+    assert sent(world) <= began + 1
+    assert seen > number
+
+
+def test_what_was_installed_survives_a_crash(world: World) -> None:
+    """A member that installed a snapshot and crashed restarts from its own disk."""
+    away = left_behind(world)
+    back = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    back.crash()
+    before = sent(world)
+    again = world.start_member(away.name)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert installed(again) == 0
+    assert sent(world) == before
+
+
+def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: World) -> None:
+    """Followers with a complete log get no snapshot, even if connections break during an election."""
+    write(leader_of(world), MANY)
+    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    for _ in range(6):
+        leader = leader_of(world)
+        leader.kill()
+        world.start_member(leader.name)
+        for _ in range(6):
+            world.run(100)
+            world.reset_some_link()
+        assert world.run(PATIENCE_MS, lambda: is_level(world) and world.leader is not None)
+        write(leader_of(world), 3)
+    assert sent(world) == 0
+    assert [installed(process) for process in world.up_members] == [0, 0, 0]
+
+
+def test_a_snapshot_that_is_covered_already_is_acknowledged() -> None:
+    """A refused snapshot would be sent again for ever."""
+    configuration = Configuration(("a", "b", "c"))
+    raft = make_node("a", "abc", term=2, snapshot=SnapshotMeta(9, 2, configuration))
+    out = Effects(0)
+    receiver = SnapshotReceiver(raft, out, Machine(Limits()).begin_restore, MemoryEvents())
+    ack = receiver.receive("b", SnapshotChunk(2, SnapshotMeta(9, 2, configuration), 5000, 0, b"x"))
+    assert ack == SnapshotAck(2, 9, 5000, False)
+    assert out.disk == []
+    ack = receiver.receive("b", SnapshotChunk(1, SnapshotMeta(20, 1, configuration), 5000, 0, b"x"))
+    assert ack is not None
+    assert ack.is_refused
+
+
+class Core:
+    """The part of the consensus core that a transfer needs."""
+
+    term = 2
+    commit_index = 0
+
+    def __init__(self) -> None:
+        self.reports: list[tuple[str, SnapshotStatus]] = []
+
+    def report_snapshot(self, follower: str, status: SnapshotStatus) -> None:
+        self.reports.append((follower, status))
+
+
+def chunk_of(index: int, offset: int = 0, data: bytes = b"") -> SnapshotChunk:
+    """Return a piece of a snapshot of 300 bytes."""
+    return SnapshotChunk(2, SnapshotMeta(index, 1, Configuration(("a", "b", "c"))), 300, offset, data)
+
+
+def test_a_second_transfer_has_nothing_of_the_first() -> None:
+    """A transfer after a second election begins at 0, and a late answer to the first one does not end it."""
+    core, out = Core(), Effects(0)
+    senders = SnapshotSenders(cast(RawNode, core), out, 100)
+    senders.start("b", 0)
+    senders.step(0)
+    senders.chunk_sent("b", chunk_of(10))
+    senders.step(0)
+    assert [effect.offset for effect in out.disk if isinstance(effect, SendChunk)] == [0, 100, 200]
+    out.disk.clear()
+    senders.stop_all()
+    senders.step(0)
+    assert out.disk == [EndTransfer("b")]
+    out.disk.clear()
+    senders.start("b", 0)
+    senders.step(0)
+    senders.chunk_sent("b", chunk_of(20))
+    senders.acknowledged("b", SnapshotAck(2, 10, 300, False), 0)
+    assert (out.disk, core.reports) == ([SendChunk("b", 2, 0, 100)], [])
+    senders.acknowledged("b", SnapshotAck(2, 20, 300, False), 0)
+    assert core.reports == [("b", SnapshotStatus(20, True))]
+
+
+def test_a_snapshot_comes_from_one_member() -> None:
+    """A receiver starts again at the first piece when another member sends, and answers only that member."""
+    receiver = SnapshotReceiver(
+        cast(RawNode, Core()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents()
+    )
+    assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
+    assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
+    assert receiver.receive("c", chunk_of(10, 0, b"CLS")) == SnapshotAck(2, 10, 3, False)
+
+
+@pytest.mark.parametrize(("answer_ms", "patience_ms"), [(10, 540), (2000, 3000)])
+def test_a_lost_piece_is_sent_again_sooner_on_a_fast_connection(answer_ms: int, patience_ms: int) -> None:
+    out = Effects(0)
+    senders = SnapshotSenders(cast(RawNode, Core()), out, 100)
+    senders.start("b", 0)
+    senders.chunk_sent("b", chunk_of(10))
+    senders.step(0)
+    senders.acknowledged("b", SnapshotAck(2, 10, 200, False), answer_ms)
+    out.disk.clear()
+    assert senders.deadline == answer_ms + patience_ms
+    senders.step(senders.deadline)
+    assert out.disk == [SendChunk("b", 2, 200, 100)]
+    assert senders.deadline == answer_ms + patience_ms + 3000

@@ -1,0 +1,133 @@
+"""The node thread carries out the kernel's effects, and loses no known outcome when it fails."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
+
+from coordlib.config.model import Timing, Tuning
+from coordlib.errors import ClusterClosed, FatalError, StorageFailed
+from coordlib.machine.maps import Maps
+from coordlib.node.client.kernel import ClientKernel
+from coordlib.node.effects import Effects
+from coordlib.node.loop import Flag
+from coordlib.node.member.driver import MemberDriver
+from coordlib.node.timers import Timer
+from coordlib.operations.request import Request
+from coordlib.raft.messages import HardState
+from coordlib.storage.base import Persist
+from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests, WireRequest
+from tests.support.harnesses.node import NOW, make_kernel
+from tests.support.replicas import new_replica
+
+ROUTE = b"route"
+
+
+def bare_driver() -> Any:
+    """A driver without keys, transport and thread."""
+    driver = MemberDriver.__new__(MemberDriver)
+    vars(driver).update(name="n1", _shard_text="", _links=Mock(), _storage=Mock(), _disk=Mock())
+    return driver
+
+
+def test_replies_leave_even_if_the_disk_fails() -> None:
+    """A reply says more to its client than the failure of the disk."""
+    effects = Effects(0)
+    effects.send_client(ROUTE, Replies(()))
+    effects.persist = [Persist(0, HardState(1, "n1"), (), None)]
+    driver = bare_driver()
+    driver._storage.write.side_effect = StorageFailed("the disk is gone")
+    with pytest.raises(StorageFailed):
+        driver._carry_out(Mock(out=effects, collect=Mock(side_effect=[effects, None])), NOW)
+    driver._links.reply.assert_called_once_with(ROUTE, [(0, Replies(()))])
+
+
+def test_a_kernel_that_fails_still_tells_what_had_ended() -> None:
+    """Requests that ended before the failure keep their own outcomes, and each is reported once."""
+    kernel = ClientKernel(
+        name="c1", timing=Timing(), tuning=Tuning(), replica=new_replica(), random_bytes=bytes, now=NOW
+    )
+    waits = Request(RequestKind.COMMAND, Maps.put.encode(b"m", b"k", b"v"), NOW + 1000)
+    kernel.submit(waits, NOW)
+    kernel.begin_close(NOW, NOW + 1000)
+    refused = Request(RequestKind.QUERY, b"", NOW + 1000)
+    kernel.submit(refused, NOW)
+    error = FatalError("the cluster was restored")
+    effects = kernel.fail(error)
+    assert effects.completed == [refused, waits]
+    assert isinstance(refused.error, ClusterClosed)
+    assert waits.error is error
+    assert not effects.sends
+
+
+def test_reads_confirmed_as_the_leadership_is_lost_are_handed_back() -> None:
+    """Such a read is answered with NOT_LEADER, so that its caller asks the next leader."""
+    kernel = make_kernel(1)
+    now = NOW
+
+    def settle() -> list[tuple[int, int]]:
+        """Carry out all effects; return request id and status of each reply on the route."""
+        answers = []
+        while (effects := kernel.collect(now)) is not None:
+            effects.sends, effects.events, effects.disk = {}, [], []
+            if effects.identity is not None:
+                identity, effects.identity = effects.identity, None
+                kernel.identity_stored(identity, now)
+            if effects.persist is not None:
+                effects.persist = None
+                kernel.raft_log.persisted()
+            for _, message in effects.client_sends.pop(ROUTE, ()):
+                if isinstance(message, Replies):
+                    answers += [(reply.request_id, reply.status) for reply in message.replies]
+        return answers
+
+    settle()
+    while not kernel.log.is_leader:
+        now += 100
+        kernel.tick(now)
+        settle()
+    kernel.client_attached(ROUTE, "c")
+    settle()
+    raft = kernel.raft_log.raft
+    query = WireRequest(7, RequestKind.QUERY, 0, 0, 0, Maps.size.encode(b"m"))
+    kernel.client_messages(ROUTE, [(0, Requests((query,)))], now)
+    assert raft._as_leader is not None
+    raft._as_leader.begin_read_round()
+    raft._reads.confirm(1 << 60)
+    raft._become_follower(raft.term + 1, "")
+    assert settle() == [(7, ReplyStatus.NOT_LEADER)]
+
+
+def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.LogCaptureFixture) -> None:
+    driver = bare_driver()
+    driver._started = Flag()
+    driver._started.set()
+    driver.late_ms_max = driver._quorum_warning_ms = 0
+    driver._late_warned_ms, driver._stop_deadline_ms = -1_000_000, None
+    driver._was_late(8000, NOW)
+    driver._quorum_timer = Timer()
+    driver._check_quorum(Mock(has_usable_leader=False), NOW + 10)
+    (record,) = caplog.records
+    assert "did not run for 8000 ms: this process or its machine was paused" in record.getMessage()
+
+
+def test_a_flag_may_be_set_again_while_a_thread_finds_it_set() -> None:
+    """Between the two steps by which `wait` takes its lock, and returns it for the next thread."""
+    flag = Flag()
+    flag.set()
+    flag._is_set = False  # `wait` has just looked
+    waiting = flag._waiting
+
+    class Waiting:
+        def acquire(self, timeout: float) -> bool:
+            is_taken = waiting.acquire(timeout=timeout)
+            flag.set()
+            return is_taken
+
+        def release(self) -> None:
+            waiting.release()
+
+    flag._waiting = cast(Any, Waiting())
+    assert flag.wait(1)
