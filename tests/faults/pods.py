@@ -23,9 +23,9 @@ from typing import IO
 
 from tests.faults.rig.netns import NamespaceNetwork
 from tests.faults.rig.workspace import Workspace
-from tests.integration.cli.conftest import SECRET
-from tests.integration.monitoring.conftest import TOKEN, Site
+from tests.support.command_line import SECRET
 from tests.support.programs import HERE, until
+from tests.support.status_site import TOKEN, Site
 
 MEMBERS = ("shop-0", "shop-1", "shop-2")
 GRACE_SECONDS = 30  # the default of Kubernetes

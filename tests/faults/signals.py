@@ -15,9 +15,9 @@ from collections import Counter
 from collections.abc import Callable
 
 import coordlib
-from tests.contract.transactions.test_transactions import Store
 from tests.support.interruption import Signal
 from tests.support.programs import until
+from tests.support.resources import Store
 
 WAIT_SECONDS = 30
 

@@ -6,36 +6,17 @@ Tests are skipped if a server is not installed. With REQUIRE_DATABASES=1 they fa
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
 import socket
-from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib.databases import watchdog
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
-from tests.support.databases import Maria, Postgres
+from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from tests.support.databases import Clock, Maria, Postgres, running
 from tests.support.engines import Application
-from tests.support.programs import pause
-
-S = TypeVar("S", bound=DatabaseServer)
-
-IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
-
-
-@contextlib.contextmanager
-def running(make_server: Callable[[], S]) -> Iterator[S]:
-    try:
-        server = make_server()
-    except ServerMissing as exc:
-        if IS_REQUIRED:
-            pytest.fail(f"REQUIRE_DATABASES=1, but {exc}")
-        pytest.skip(str(exc))
-    with server:
-        yield server
 
 
 @pytest.fixture(scope="session")
@@ -86,27 +67,8 @@ def silent_port() -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
-class Clock:
-    def __init__(self) -> None:
-        self.now = 1000.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(watchdog, "monotonic", clock)
     return clock
-
-
-@contextlib.contextmanager
-def stopped(process: int, clock: Clock) -> Iterator[None]:
-    """Stop a process, and let the transactions' timeout pass."""
-    pause(process)
-    clock.now += 100
-    try:
-        yield
-    finally:
-        os.kill(process, signal.SIGCONT)

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from tests.integration.cli.conftest import Members, solo
+from tests.integration.cli.conftest import solo
 from tests.integration.conftest import postgresql_server
+from tests.support.command_line import Members
 from tests.support.programs import until
 
 __all__ = ["postgresql_server", "solo"]  # fixtures

@@ -14,7 +14,7 @@ import pytest
 
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
-from tests.integration.conftest import running
+from tests.support.databases import running
 from tests.support.programs import until
 
 ROOT = Path(__file__).resolve().parents[2]

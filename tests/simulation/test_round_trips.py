@@ -20,8 +20,8 @@ import coordlib
 from coordlib.testing import Simulation
 from coordlib.testing.simulation.surroundings import DiskProfile, NetworkProfile
 from coordlib.txn.branches import Vote
-from tests.contract.transactions.test_transactions import Store, StoreBranch
 from tests.support.programs import service_of
+from tests.support.resources import Store, StoreBranch
 
 ONE_WAY_MS = 10
 NETWORK = NetworkProfile(

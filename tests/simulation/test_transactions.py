@@ -9,8 +9,8 @@ import pytest
 import coordlib
 import coordlib.testing
 from coordlib.testing import Simulation
-from tests.contract.transactions.test_transactions import Store, StoreBranch
 from tests.support.programs import service_of
+from tests.support.resources import Store, StoreBranch
 
 
 def test_a_service_takes_part_in_a_simulated_cluster() -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import cached_property
 from typing import Any, Generic, TypeVar
@@ -15,10 +18,10 @@ import coordlib
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 from coordlib.databases.postgresql.resource import AsyncPostgreSQLBranch, PostgreSQL
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
 from coordlib.txn.branches import Resource, ResourceBusy
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
-from tests.support.programs import until
+from tests.support.programs import pause, until
 
 T = TypeVar("T")
 R = TypeVar("R", PostgreSQL, MariaDB)
@@ -246,3 +249,37 @@ class Maria(Database[MariaDB]):
 
 
 Either = Postgres | Maria
+
+ServerT = TypeVar("ServerT", bound=DatabaseServer)
+IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
+
+
+@contextlib.contextmanager
+def running(make_server: Callable[[], ServerT]) -> Iterator[ServerT]:
+    try:
+        server = make_server()
+    except ServerMissing as exc:
+        if IS_REQUIRED:
+            pytest.fail(f"REQUIRE_DATABASES=1, but {exc}")
+        pytest.skip(str(exc))
+    with server:
+        yield server
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.now = 1000.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+@contextlib.contextmanager
+def stopped(process: int, clock: Clock) -> Iterator[None]:
+    """Stop a process, and let the transactions' timeout pass."""
+    pause(process)
+    clock.now += 100
+    try:
+        yield
+    finally:
+        os.kill(process, signal.SIGCONT)

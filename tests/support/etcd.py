@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 
 import pytest
+import trustme
 
 from coordlib.testing.etcd import EtcdCluster
 
@@ -27,3 +29,39 @@ def servers(*options: str, count: int = 3) -> EtcdCluster:
 def etcdctl(etcd: EtcdCluster, command: str, typed: str = "") -> str:
     arguments = ["etcdctl", f"--endpoints={etcd.servers[0].address}", *command.split()]
     return subprocess.check_output(arguments, input=typed, text=True, timeout=30)
+
+
+PASSWORD = "open-sesame"
+
+
+class Secured:
+    """A server with TLS, client certificates, and a user who may use only the keys of the cluster "shop"."""
+
+    def __init__(self, etcd: EtcdCluster, files: str) -> None:
+        self.etcd, self._files = etcd, files
+        options = f"ca_file={files}/ca&cert_file={files}/pem&key_file={files}/pem"
+        self.url = f"etcds://me:{PASSWORD}@{etcd.servers[0].address}?{options}"
+        self.etcdctl("user add root:root")
+        self.etcdctl(f"user add me:{PASSWORD}")
+        self.etcdctl("role add shop")
+        self.etcdctl("role grant-permission shop --prefix readwrite /coordlib/shop/")
+        self.etcdctl("user grant-role me shop")
+        self.etcdctl("auth enable")
+
+    def etcdctl(self, command: str, typed: str = "") -> str:
+        files = self._files
+        return etcdctl(
+            self.etcd,
+            f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}",
+            typed,
+        )
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+    files, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
+    authority.cert_pem.write_to_path(files / "ca")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "pem")
+    options = f"--cert-file={files}/pem --key-file={files}/pem --trusted-ca-file={files}/ca --client-cert-auth --bcrypt-cost=4"
+    with servers(*options.split(), count=1) as etcd:
+        yield Secured(etcd, str(files))

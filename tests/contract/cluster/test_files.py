@@ -19,8 +19,8 @@ import coordlib
 from coordlib.config.model import MemberSettings, Tuning
 from coordlib.errors import StorageCorrupt
 from coordlib.testing.ports import free_port
-from tests.contract.cluster.test_host_member import Shelf
 from tests.support.clusters import SECRET, entries, member_of
+from tests.support.services import Shelf
 
 VALUE = "costs 100"
 WITHOUT_DATA = r"lock|turns|member\.json|attached-.*|.*-commits|.*\.tmp"

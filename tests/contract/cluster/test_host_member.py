@@ -28,6 +28,7 @@ from coordlib.testing.ports import free_endpoints, free_port
 from tests.support.clusters import OTHER_SECRET, SECRET, Trio, environment_of, member_of
 from tests.support.forking import in_child
 from tests.support.programs import Program, has_ended, host_of, pause, until
+from tests.support.services import Shelf
 
 
 @pytest.fixture
@@ -493,7 +494,8 @@ def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], t
 
 
 JOURNAL = """
-from tests.contract.cluster.test_host_member import Shelf, until
+from tests.support.services import Shelf
+from tests.support.programs import until
 cluster.participant("shelf")(Shelf("shelf"))
 cluster.host_services()
 if os.fork():
@@ -688,23 +690,6 @@ def test_a_new_runtime_knows_the_members_that_the_last_one_has_learnt(trio: Trio
     trio.nodes.pop("n1").close()
     with client:
         client.map("m")["k"] = 1
-
-
-class Shelf:
-    """A service with a journal."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def name(self) -> str:
-        return self._name
-
-    def prepare(self, transaction: object) -> bytes:
-        return b""
-
-    def restore(self, reserved: bytes) -> None: ...
-    def commit(self, reserved: bytes) -> None: ...
-    def abort(self, reserved: bytes) -> None: ...
 
 
 @pytest.mark.slow

@@ -31,13 +31,11 @@ from coordlib.errors import ClusterClosed, LockLost, SessionExpired, StaleGrant
 from coordlib.operations.parallel import Stages, do_all
 from coordlib.operations.pool import WorkerPool
 from coordlib.testing.ports import free_endpoints
-from tests.contract.locks.test_lock_kinds import KINDS, Make
-from tests.contract.locks.test_locks import lose_session
 from tests.faults.signals import WORKLOADS, Workloads
 from tests.support.clusters import SECRET, client_of
-from tests.support.interruption import Signal, interrupted
+from tests.support.interruption import InterruptAt, Signal, interrupted
+from tests.support.locks import KINDS, Make, lose_session
 from tests.support.programs import until
-from tests.unit.ids.test_threads import InterruptAt
 
 pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread")
 

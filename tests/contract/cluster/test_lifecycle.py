@@ -23,8 +23,8 @@ import coordlib
 from coordlib.api.cluster.registrations import Registration
 from coordlib.databases import SQLite
 from coordlib.testing.ports import free_endpoints, free_port
-from tests.contract.locks.test_locks import wait_for_waiters
 from tests.support.clusters import OTHER_SECRET, SECRET, single_member
+from tests.support.locks import wait_for_waiters
 from tests.support.programs import Background, in_threads, service_of, until
 
 

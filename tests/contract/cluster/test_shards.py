@@ -23,9 +23,9 @@ from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import _listing
-from tests.contract.transactions.test_transactions import Store, _resolve
 from tests.support.clusters import SECRET, client_of
 from tests.support.programs import until
+from tests.support.resources import Store, _resolve
 
 TAGS = [next(f"{{{n}}}" for n in range(99) if shard_of(str(n), 3) == index) for index in range(3)]
 """One for each shard."""

@@ -14,7 +14,7 @@ import coordlib
 from coordlib.api.consumers import runner
 from coordlib.api.consumers.consumer_groups import GroupWorker
 from coordlib.testing import Simulation
-from tests.contract.streams.test_aggregates import Account
+from tests.support.accounts import Account
 
 
 def pay(cluster: coordlib.Cluster, *orders: int) -> int:

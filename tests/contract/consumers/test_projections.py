@@ -19,7 +19,7 @@ from coordlib.api.consumers import projections as module
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
 from coordlib.types import Aggregates
-from tests.contract.streams.test_aggregates import Account, Renamed
+from tests.support.accounts import Account, Renamed
 from tests.support.programs import until
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.contract.streams.test_aggregates import Account
+from tests.support.accounts import Account
 
 SECONDS = 20
 

@@ -9,7 +9,7 @@ import pytest
 from tooz import coordination
 from tooz.tests import test_coordination, test_partitioner
 
-from tests.integration.cli.conftest import Members, start_members
+from tests.support.command_line import Members, start_members
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ import coordlib
 from coordlib.errors import CoordError, IndeterminateError, StaleGrant, UsageError
 from coordlib.testing import Simulation
 from coordlib.types import LeaseGrant
-from tests.contract.locks.test_locks import run_simulated
+from tests.support.locks import run_simulated
 
 
 def acquire(cluster: coordlib.Cluster, ttl: float = 600) -> LeaseGrant:

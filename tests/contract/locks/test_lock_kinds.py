@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -16,19 +15,9 @@ import pytest
 import coordlib
 from coordlib.node.member.requests import RequestService
 from coordlib.testing import Simulation
-from tests.contract.locks.test_locks import lose_session, run_simulated, wait_for_waiters
 from tests.support.clusters import LOCAL_OWNER, entries, node_of
+from tests.support.locks import Make, every_kind, lose_session, run_simulated, wait_for_waiters
 from tests.support.programs import Background, Program, until
-
-Make = Callable[..., Any]
-KINDS: dict[str, Make] = {
-    "lock": lambda cluster, **options: cluster.lock("a", **options),
-    "rlock": lambda cluster, **options: cluster.rlock("a", **options),
-    "reader": lambda cluster, **options: cluster.rwlock("a", **options).read(),
-    "semaphore": lambda cluster, **options: cluster.semaphore("a", 2, **options),
-    "multilock": lambda cluster, **options: cluster.multilock(["b", "a"], **options),
-}
-every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
 
 
 def served(cluster: coordlib.Cluster, what: str) -> int:

@@ -15,17 +15,11 @@ import pytest
 
 import coordlib
 from coordlib import GrantState
-from coordlib.machine.sessions import Sessions
-from coordlib.node.loop import BaseDriver, monotonic_ms
+from coordlib.node.loop import BaseDriver
 from coordlib.operations.request import Request
-from coordlib.testing import Simulation
-from tests.support.clusters import LOCAL_OWNER, client_of, member_of, node_of
-from tests.support.programs import Background, until
-
-
-def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:
-    """Wait until the lock has so many waiters in the cluster."""
-    until(lambda: lock.info().waiters == count)
+from tests.support.clusters import LOCAL_OWNER, client_of, node_of
+from tests.support.locks import lose_session, run_simulated, wait_for_waiters
+from tests.support.programs import Background
 
 
 def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None:
@@ -315,17 +309,6 @@ def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) 
     other.release()
 
 
-def lose_session(cluster: coordlib.Cluster) -> None:
-    """End the session in the cluster and in this process. Its locks are free at once."""
-    if cluster.stats()["leader"] != "local":  # only the leader can end a session
-        cluster.transfer_leadership("local")
-    driver: Any = node_of(cluster).driver
-    session, member = driver._kernel.session, member_of(cluster)
-    expire = Sessions.expire.encode([session.id])
-    driver.ask(lambda: session._lose(monotonic_ms()), 5)
-    member.ask(lambda: member._kernel.group.service.propose_internal(expire, monotonic_ms()), 5)
-
-
 def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
     """Two threads share a handle. A thread whose grant was lost does not release the other's."""
     lock = cluster.lock("a")
@@ -446,13 +429,6 @@ def test_a_plain_cluster_decorates_coroutines(cluster: coordlib.Cluster) -> None
 
 
 # --- ttl ----------------------------------------------------------------------------------------------------
-
-
-def run_simulated(main: Callable[..., Any]) -> None:
-    """Run it on a cluster of one member, where time costs nothing."""
-    with Simulation(1, members=1, session_ttl=100) as sim:
-        application = sim.start("n1", main)
-        sim.run_until(lambda: application.is_done, seconds=1000)
 
 
 def test_a_holder_that_hangs_loses_its_lock_after_the_ttl() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.contract.locks.test_lock_kinds import KINDS, Make, every_kind
+from tests.support.locks import KINDS, Make, every_kind
 from tests.support.programs import Background
 
 for_any_thread = pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "rlock"])

@@ -10,7 +10,7 @@ import pytest
 import coordlib
 from coordlib.errors import CommitTimeout, LockTimeout, NoQuorum, UsageError
 from coordlib.testing import Simulation
-from tests.contract.locks.test_locks import run_simulated, wait_for_waiters
+from tests.support.locks import run_simulated, wait_for_waiters
 from tests.support.programs import Background
 
 

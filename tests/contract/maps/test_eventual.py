@@ -18,9 +18,9 @@ from coordlib import ABSENT
 from coordlib.errors import CommitTimeout, FatalError, ForkedError, KeyMissing, StartError, UsageError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.testing import Simulation
-from tests.contract.locks.test_locks import run_simulated
 from tests.support.clusters import client_of, single_member
 from tests.support.forking import in_child
+from tests.support.locks import run_simulated
 from tests.support.programs import until
 
 

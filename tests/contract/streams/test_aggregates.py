@@ -23,42 +23,8 @@ from coordlib.errors import (
 )
 from coordlib.testing import given, stored
 from coordlib.types import Aggregates
+from tests.support.accounts import Account, Overdrawn, Renamed
 from tests.support.programs import in_threads
-
-
-class Overdrawn(Exception):
-    pass
-
-
-@coordlib.event
-@dataclass(frozen=True)
-class Renamed:
-    owner: str
-
-
-class Account(Aggregate):
-    balance: int = 0
-    owner: str = ""
-    notes: list[str] = field(default_factory=list)
-
-    @coordlib.event
-    def deposited(self, amount: int, note: str | None = None) -> None:
-        self.balance += amount
-        if note is not None:
-            self.notes.append(note)
-
-    @coordlib.event("Withdrawn")
-    def withdrawn(self, amount: int) -> None:
-        self.balance -= amount
-
-    @coordlib.event
-    def renamed(self, event: Renamed) -> None:
-        self.owner = event.owner
-
-    def withdraw(self, amount: int) -> None:
-        if amount > self.balance:
-            raise Overdrawn
-        self.withdrawn(amount)
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from coordlib.api.context import turns
 from coordlib.api.encoding.codec import encode_key
 from coordlib.errors import TransactionConflict, VoteMissing
 from coordlib.machine.maps import Maps
-from tests.contract.locks.test_locks import wait_for_waiters
-from tests.contract.transactions.test_transactions import Store, in_another_thread
+from tests.support.locks import wait_for_waiters
+from tests.support.resources import Store, in_another_thread
 
 
 def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,9 +14,10 @@ from coordlib.contrib.web import independent_calls
 from coordlib.errors import AuthenticationError, TransactionAborted, UsageError, VoteMissing
 from coordlib.txn.exports import Header, seal, unseal
 from coordlib.wire.cose import MACKey
-from tests.contract.locks.test_locks import run_simulated
-from tests.contract.transactions.test_transactions import Store
+from tests.support.locks import run_simulated
 from tests.support.programs import service_of, until
+from tests.support.resources import Store
+from tests.support.services import call
 
 LONG = 60.0
 
@@ -29,15 +29,6 @@ class Undo(Exception):
 @pytest.fixture
 def store(cluster: coordlib.Cluster) -> Store:
     return cluster.resource(Store("stock"))
-
-
-def call(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> None:
-    """One request with its response."""
-    with cluster.export_transaction("call") as exported:
-        tx = cluster.join_transaction(exported.header, "call")
-        with contextlib.suppress(coordlib.CoordError), tx:
-            handler(tx)
-        exported.receive(tx.vote)
 
 
 def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(

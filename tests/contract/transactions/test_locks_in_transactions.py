@@ -20,9 +20,9 @@ from coordlib.errors import DefiniteError, LockLost, NotHolder, TransactionAbort
 from coordlib.testing import Simulation
 from coordlib.txn.branches import PreparedBranch
 from coordlib.txn.locks import unpin_request
-from tests.contract.locks.test_locks import run_simulated
-from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch
+from tests.support.locks import run_simulated
 from tests.support.programs import service_of, until
+from tests.support.resources import OnePhaseStore, Store, StoreBranch
 
 Make = Callable[[coordlib.Cluster], Any]
 KINDS: dict[str, Make] = {

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from tests.contract.transactions.test_transactions import Store
 from tests.support.programs import service_of, until
 from tests.support.remote_members import Fleet
+from tests.support.resources import Store
 
 STOPS = 2
 CALLERS = 12

@@ -23,9 +23,9 @@ from coordlib.node.effects import InboundCall
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service import Verb, decode_service_call
 from coordlib.wire.messages import CallStatus
-from tests.contract.transactions.test_transactions import Store
 from tests.support.clusters import SECRET
 from tests.support.programs import service_of, until
+from tests.support.resources import Store
 
 pytestmark = pytest.mark.usefixtures("patient")
 

@@ -30,8 +30,8 @@ from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
-from tests.contract.transactions.test_transactions import OnePhaseStore, Store
 from tests.support.clusters import Trio
+from tests.support.resources import OnePhaseStore, Store
 
 pytestmark = pytest.mark.usefixtures("patient")
 

@@ -16,9 +16,9 @@ import pytest
 
 import coordlib
 from coordlib.errors import TransactionAborted, UsageError
-from tests.contract.transactions.test_transactions import Store
+from tests.support.interruption import InterruptAt
 from tests.support.programs import until
-from tests.unit.ids.test_threads import InterruptAt
+from tests.support.resources import Store
 
 
 def stored(cluster: coordlib.Cluster) -> dict[str, Any]:

@@ -28,8 +28,8 @@ from coordlib.errors import (
 )
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
-from tests.contract.transactions.test_transactions import OnePhaseStore, Store, StoreBranch, in_another_thread
 from tests.support.programs import until
+from tests.support.resources import OnePhaseStore, Store, StoreBranch, in_another_thread
 
 T = TypeVar("T")
 

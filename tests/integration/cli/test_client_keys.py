@@ -16,7 +16,7 @@ import coordlib
 from coordlib import PermissionDenied
 from coordlib.node.loop import wall_ms
 from coordlib.node.member.driver import MemberDriver
-from tests.integration.cli.conftest import CommandLine, Members
+from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
 
 

@@ -15,7 +15,7 @@ from coordlib.cli import main
 from coordlib.cli.app import _parser
 from coordlib.cli.doctor import _file_system_problem
 from coordlib.wire.keys import ClusterKeys
-from tests.integration.cli.conftest import CommandLine, Members, free_endpoint
+from tests.support.command_line import CommandLine, Members, free_endpoint
 from tests.support.programs import until
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from coordlib import Cluster
-from tests.integration.cli.conftest import CommandLine
+from tests.support.command_line import CommandLine
 
 
 def interrupt(*_: object) -> None:

@@ -10,7 +10,7 @@ from coordlib import Cluster
 from coordlib.api.ids import WINDOW_MS_MAX
 from coordlib.cli import main
 from coordlib.ids import DEFAULT, JS53, LAYOUTS, Layout, from_base32, from_hex
-from tests.integration.cli.conftest import CommandLine
+from tests.support.command_line import CommandLine
 
 
 def test_ids_of_other_systems_are_read_without_a_cluster(cli: CommandLine) -> None:

@@ -9,7 +9,7 @@ import pytest
 import coordlib
 from coordlib.cli.keys import _member_obstacles
 from coordlib.monitoring.health import Survey
-from tests.integration.cli.conftest import CommandLine, Members
+from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
 
 

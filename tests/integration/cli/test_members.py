@@ -10,7 +10,7 @@ import pytest
 
 import coordlib
 import coordlib.types
-from tests.integration.cli.conftest import CommandLine, Members, free_endpoint
+from tests.support.command_line import CommandLine, Members, free_endpoint
 from tests.support.programs import until
 
 

@@ -20,8 +20,8 @@ import coordlib
 from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
-from tests.integration.cli.conftest import CommandLine, Members
 from tests.support.clusters import member_of
+from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
 
 QUICK = "--timeout 0.1"

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from tests.integration.cli.conftest import CommandLine, Members
+from tests.support.command_line import CommandLine, Members
 
 RELEASES = Path(__file__).parent / "releases"
 VALUES = {

@@ -21,7 +21,7 @@ from coordlib.node.process.restore import restore
 from coordlib.sharding import shard_of
 from coordlib.storage.backups import read_backup
 from coordlib.wire.messages import Piece
-from tests.integration.cli.conftest import Members
+from tests.support.command_line import Members
 from tests.support.programs import until
 
 NAMES = [next(name for name in "abcdefgh" if shard_of(name, 2) == index) for index in range(2)]

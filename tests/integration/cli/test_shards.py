@@ -21,9 +21,9 @@ from coordlib.storage.backups import read_backup
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.messages import RequestKind
 from examples.demo.hosts import member_pids
-from tests.integration.cli.conftest import CommandLine, Members
-from tests.integration.monitoring.conftest import TOKEN, site_of
+from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
+from tests.support.status_site import TOKEN, site_of
 
 NAMES = [next(name for name in "abcdefgh" if shard_of(name, 2) == index) for index in range(2)]
 

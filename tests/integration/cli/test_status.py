@@ -16,10 +16,10 @@ from coordlib import Cluster
 from coordlib.cli.status import render
 from coordlib.monitoring.health import Survey
 from coordlib.node.client.driver import ClientDriver
-from tests.integration.cli.conftest import CommandLine, Members, free_endpoint
-from tests.integration.monitoring.conftest import TOKEN, Site
 from tests.support.clusters import OTHER_SECRET, assert_start_fails
+from tests.support.command_line import CommandLine, Members, free_endpoint
 from tests.support.programs import until
+from tests.support.status_site import TOKEN, Site
 
 
 @pytest.fixture

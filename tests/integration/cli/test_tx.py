@@ -23,7 +23,7 @@ from coordlib.txn.gtid import (
     resource_tag,
 )
 from coordlib.wire.messages import RequestKind
-from tests.integration.cli.conftest import CommandLine
+from tests.support.command_line import CommandLine
 
 ENDED_SESSION = 1 << 40  # no session has this number
 

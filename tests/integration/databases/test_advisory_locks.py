@@ -14,10 +14,10 @@ import coordlib
 from coordlib.databases.sqlalchemy.resource import SQLAlchemy
 from coordlib.errors import TransactionAborted
 from coordlib.txn.advisory import LockStatement
-from tests.contract.transactions.test_transactions import Store
 from tests.support.databases import INSERT, Either, Maria, Postgres, sql
 from tests.support.engines import Order
 from tests.support.programs import until
+from tests.support.resources import Store
 
 pytestmark = pytest.mark.usefixtures("patient")
 

@@ -14,8 +14,7 @@ from coordlib.databases import base
 from coordlib.databases.connection_limit import ConnectionLimit
 from coordlib.errors import WaitTimeout
 from coordlib.txn.branches import Finish
-from tests.integration.conftest import Clock
-from tests.support.databases import INSERT, Either, Postgres, names, sql, when_free
+from tests.support.databases import INSERT, Clock, Either, Postgres, names, sql, when_free
 
 
 def test_a_burst_of_threads_shares_the_connections(db: Either) -> None:

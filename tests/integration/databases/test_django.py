@@ -42,7 +42,7 @@ from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.resource import Django
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.txn.branches import Finish
-from tests.integration.conftest import Clock
+from tests.support.databases import Clock
 from tests.support.programs import pause, until
 
 pytestmark = pytest.mark.usefixtures("patient")

@@ -19,8 +19,7 @@ import wrapt
 from coordlib.databases.orm import make_adapter
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import BranchFailed, Finish, Vote
-from tests.integration.conftest import running
-from tests.support.databases import INSERT, Either, Postgres, names, opened, sql
+from tests.support.databases import INSERT, Either, Postgres, names, opened, running, sql
 
 DRIVERS: dict[str, Any] = {"psycopg": psycopg, "psycopg2": psycopg2}
 

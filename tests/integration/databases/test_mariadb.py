@@ -24,8 +24,7 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
-from tests.integration.conftest import Clock, stopped
-from tests.support.databases import INSERT, Maria, names, opened, sql, when_free
+from tests.support.databases import INSERT, Clock, Maria, names, opened, sql, stopped, when_free
 
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 

@@ -23,8 +23,7 @@ from coordlib.databases.postgresql.resource import PostgreSQL
 from coordlib.databases.sqlite import SQLite
 from coordlib.databases.watchdog import Watchdog
 from coordlib.txn.branches import BranchFailed, Vote
-from tests.integration.conftest import Clock, stopped
-from tests.support.databases import Postgres, names, opened, when_free
+from tests.support.databases import Clock, Postgres, names, opened, stopped, when_free
 from tests.support.forking import in_child
 from tests.support.programs import until
 

@@ -12,7 +12,6 @@ from queue import SimpleQueue
 from typing import Any
 
 import pytest
-import trustme
 
 from coordlib.config.model import EtcdAddress
 from coordlib.errors import ConfigError, StartError
@@ -34,11 +33,10 @@ from coordlib.node.etcd_log.requests import (
     WatchReply,
 )
 from coordlib.testing.etcd import EtcdCluster
-from tests.support.etcd import etcdctl, servers
+from tests.support.etcd import PASSWORD, Secured, servers
 from tests.support.programs import pause
 
 PUT = Txn((), (PutOp(b"k", b"v"),))
-PASSWORD = "open-sesame"
 
 
 def client_of(url: str, cluster: str = "shop") -> closing[EtcdClient]:
@@ -125,39 +123,6 @@ def test_servers_of_two_clusters_are_noticed(etcd: EtcdCluster) -> None:
     with servers(count=1) as other, client_of(f"{etcd.url},{other.servers[0].address}") as client:
         client.refresh()
         assert "another etcd cluster" in client.status()["servers"][other.servers[0].address]["problem"]
-
-
-class Secured:
-    """A server with TLS, client certificates, and a user who may use only the keys of the cluster "shop"."""
-
-    def __init__(self, etcd: EtcdCluster, files: str) -> None:
-        self.etcd, self._files = etcd, files
-        options = f"ca_file={files}/ca&cert_file={files}/pem&key_file={files}/pem"
-        self.url = f"etcds://me:{PASSWORD}@{etcd.servers[0].address}?{options}"
-        self.etcdctl("user add root:root")
-        self.etcdctl(f"user add me:{PASSWORD}")
-        self.etcdctl("role add shop")
-        self.etcdctl("role grant-permission shop --prefix readwrite /coordlib/shop/")
-        self.etcdctl("user grant-role me shop")
-        self.etcdctl("auth enable")
-
-    def etcdctl(self, command: str, typed: str = "") -> str:
-        files = self._files
-        return etcdctl(
-            self.etcd,
-            f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}",
-            typed,
-        )
-
-
-@pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    files, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
-    authority.cert_pem.write_to_path(files / "ca")
-    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "pem")
-    options = f"--cert-file={files}/pem --key-file={files}/pem --trusted-ca-file={files}/ca --client-cert-auth --bcrypt-cost=4"
-    with servers(*options.split(), count=1) as etcd:
-        yield Secured(etcd, str(files))
 
 
 @pytest.mark.slow

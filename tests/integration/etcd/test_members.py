@@ -17,10 +17,10 @@ from coordlib.cli import main
 from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.ports import free_port
-from tests.integration.cli.conftest import SECRET, _no_settings
-from tests.integration.etcd.test_client import PASSWORD, Secured, secured
+from tests.integration.cli.conftest import _no_settings
 from tests.support.clusters import OTHER_SECRET, assert_start_fails
-from tests.support.etcd import etcdctl, servers
+from tests.support.command_line import SECRET
+from tests.support.etcd import PASSWORD, Secured, etcdctl, secured, servers
 from tests.support.programs import until
 
 __all__ = ["_no_settings", "secured"]  # fixtures

@@ -2,55 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
-from typing import Any
-from urllib.parse import urlencode, urlsplit
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
-from starlette.types import ASGIApp
 
 import coordlib
-from coordlib.cli.http import serving
-
-TOKEN = "a-token-for-the-tests"
-
-
-class Site:
-    def __init__(self, url: str) -> None:
-        self.url = url
-
-    def ask(self, path: str, *, token: str = TOKEN, method: str = "GET", **query: object) -> tuple[int, str]:
-        parts = urlsplit(self.url)
-        headers = {"Authorization": f"Bearer {token}"} if token else {}
-        with closing(HTTPConnection(parts.netloc, timeout=30)) as connection:
-            connection.request(method, f"{parts.path}{path}?{urlencode(query)}", headers=headers)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-
-    def overview(self, prefix: str = "") -> Any:
-        return json.loads(self.ask("overview", prefix=prefix)[1])
-
-    def table(self, title: str, prefix: str = "") -> Any:
-        return {table["title"]: table for table in self.overview(prefix)["tables"]}[title]
-
-    def metrics(self) -> dict[str, float]:
-        """The name of each sample and the values of its labels -> its value."""
-        return {
-            " ".join([sample.name.removeprefix("coordlib_"), *sample.labels.values()]): sample.value
-            for family in text_string_to_metric_families(self.ask("metrics")[1])
-            for sample in family.samples
-        }
-
-
-@contextmanager
-def site_of(application: ASGIApp, path: str = "") -> Iterator[Site]:
-    with serving(application, "127.0.0.1:0") as url:
-        yield Site(url + path)
+from tests.support.status_site import TOKEN, Site, site_of
 
 
 @pytest.fixture(autouse=True)

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from tests.integration.cli.conftest import SECRET, Members
 from tests.integration.cli.conftest import solo as solo
-from tests.integration.monitoring.conftest import site_of
+from tests.support.command_line import SECRET, Members
 from tests.support.programs import HERE, until
+from tests.support.status_site import site_of
 
 PATH = HERE / "docs" / "operate" / "alerts.yml"
 RULES = PATH.read_text(encoding="utf-8")

@@ -13,9 +13,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 import coordlib
-from tests.integration.cli.conftest import SECRET, free_endpoint
-from tests.integration.monitoring.conftest import Site
+from tests.support.command_line import SECRET, free_endpoint
 from tests.support.programs import Program
+from tests.support.status_site import Site
 
 
 def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> None:

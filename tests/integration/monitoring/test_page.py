@@ -12,8 +12,8 @@ from selenium import webdriver
 from starlette.routing import Mount, Router
 
 import coordlib
-from tests.integration.monitoring.conftest import TOKEN, Site, site_of
 from tests.support.programs import until
+from tests.support.status_site import TOKEN, Site, site_of
 
 pytestmark = pytest.mark.slow
 IS_REQUIRED = os.environ.get("REQUIRE_BROWSER") == "1"

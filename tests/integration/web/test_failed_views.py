@@ -14,7 +14,7 @@ from fastapi import FastAPI, HTTPException
 
 import coordlib
 from coordlib.errors import TransactionAborted
-from tests.contract.transactions.test_transactions import OnePhaseStore, Store
+from tests.support.resources import OnePhaseStore, Store
 
 
 @pytest.mark.parametrize("kind", [Store, OnePhaseStore])

@@ -7,12 +7,10 @@ import contextlib
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
-from socketserver import ThreadingMixIn
 from typing import Any
-from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import flask
 import httpx
@@ -32,87 +30,14 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddle
 from coordlib.databases.sqlite import SQLite
 from tests.support.databases import INSERT, Postgres
 from tests.support.programs import until
+from tests.support.web_shop import LONG, ORIGIN, Network, Shop, Undo, serving
 
 pytestmark = pytest.mark.usefixtures("patient")
-
-ORIGIN = "http://inventory"
-LONG = 60.0
-
-
-class Undo(Exception):
-    """Rolls a transaction back."""
-
-
-class Shop:
-    """A database, and a WSGI application. `/NAME/STATUS` inserts a row, unless the name is "nothing"."""
-
-    def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
-        self.cluster, self.postgres, self.names = cluster, postgres, postgres.rows
-        self.database = postgres.register(cluster, postgres.make("shop"))
-        self.requests: list[dict[str, Any]] = []
-        self.also: Callable[[Any], object] = lambda tx: None
-        self.app = WSGIMiddleware(self.plain_app, cluster)
-
-    def plain_app(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
-        self.requests.append(environ)
-        _, name, status = environ["PATH_INFO"].encode("latin-1").decode().split("/")
-        with self.cluster.transaction(timeout=LONG) as tx:
-            connection = tx.enlist(self.database)
-            connection.execute(*(("SELECT 1",) if name == "nothing" else (INSERT, [name])))
-            self.also(tx)
-        start_response(f"{status} Whatever", [("Location", environ["QUERY_STRING"])])
-        return [b"done"]
-
-    def client(self, transport: httpx.BaseTransport | None = None) -> httpx.Client:
-        transport = Transport([ORIGIN], transport=transport or httpx.WSGITransport(self.app))
-        return httpx.Client(base_url=ORIGIN, transport=transport, follow_redirects=True)
-
-    def transaction(self) -> coordlib.Transaction:
-        return self.cluster.transaction(timeout=LONG)
-
-    def lose_memory(self) -> None:
-        """Forget the prepared branches, as a callee does that is killed."""
-        branches = self.cluster._coordinator.agent.service_branches
-        assert branches is not None
-        for key in list(branches.live):
-            for participant in branches.live.pop(key).participants:
-                participant.branch.connection.close()  # type: ignore[attr-defined]
-                participant.branch._unwatch()  # type: ignore[attr-defined]
-
-    def inquire(self) -> None:
-        """Let the prepared branches ask for their outcomes now."""
-        branches = self.cluster._coordinator.agent.service_branches
-        assert branches is not None
-        while branches.live:
-            for branch in list(branches.live.values()):
-                branch.next_question_ms = 0
-            for branch in branches.due():
-                self.cluster._node.run(branches.inquire_gen(branch))
-
-    def recover(self) -> None:
-        while self.postgres.prepared():
-            self.cluster._coordinator.agent.recover()
 
 
 @pytest.fixture
 def shop(cluster: coordlib.Cluster, postgres: Postgres) -> Shop:
     return Shop(cluster, postgres)
-
-
-class Network(httpx.BaseTransport):
-    """Delivers each request once for each of `paths`, and returns the last response."""
-
-    def __init__(self, shop: Shop, *paths: str) -> None:
-        self.names, self.shop, self.is_losing = paths, shop, False
-
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
-        self.header = request.headers[HEADER]
-        for name in self.names:
-            self.shop.also = lambda tx, name=name: tx.enlist(self.shop.database).execute(INSERT, [name])  # type: ignore[misc]
-            response = httpx.WSGITransport(self.shop.app).handle_request(request)
-        if self.is_losing:
-            raise httpx.ReadError("lost")
-        return response
 
 
 # --- votes ------------------------------------------------------------------------------------------------
@@ -327,27 +252,6 @@ def test_a_header_is_refused_for_another_method_before_the_handler_runs(shop: Sh
 def test_a_wrong_list_of_origins_is_refused(origins: Any) -> None:
     with pytest.raises(coordlib.ConfigError):
         Transport(origins)
-
-
-class _Server(ThreadingMixIn, WSGIServer):
-    pass
-
-
-class _Quiet(WSGIRequestHandler):
-    def log_message(self, *_: Any) -> None:
-        pass
-
-
-@contextlib.contextmanager
-def serving(app: Any) -> Iterator[str]:
-    with make_server("127.0.0.1", 0, app, _Server, _Quiet) as server:
-        thread = threading.Thread(target=server.serve_forever, args=[0.01])
-        thread.start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}"
-        finally:
-            server.shutdown()
-            thread.join()
 
 
 @pytest.mark.parametrize("library", ["httpx", "requests"])

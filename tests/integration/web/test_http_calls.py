@@ -26,12 +26,12 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independen
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from coordlib.txn.exports import CalleeVote, Header, seal, unseal
-from tests.contract.transactions.test_exports import call
-from tests.contract.transactions.test_transactions import Store
-from tests.integration.web.test_http import LONG, ORIGIN, Network, Shop, Undo, serving
 from tests.support.clusters import Trio
 from tests.support.databases import Postgres
 from tests.support.programs import until
+from tests.support.resources import Store
+from tests.support.services import call
+from tests.support.web_shop import LONG, ORIGIN, Network, Shop, Undo, serving
 
 pytestmark = pytest.mark.usefixtures("patient")
 

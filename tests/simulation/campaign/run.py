@@ -32,7 +32,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, 
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
-from tests.simulation.campaign import workloads as workload
+from tests.simulation.campaign import workloads
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
 from tests.simulation.campaign.etcd_invariants import EtcdInvariants
 from tests.simulation.campaign.minority import FaultyMinority
@@ -50,7 +50,7 @@ from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["MARKS", "Report", "simulate"]
 
-MARKS = {**marks.SOMETIMES, **workload.SOMETIMES}
+MARKS = {**marks.SOMETIMES, **workloads.SOMETIMES}
 """Every situation that a campaign must reach, with a description."""
 
 FORM_MS_MAX = 20_000

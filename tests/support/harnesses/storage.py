@@ -5,8 +5,9 @@ A call that returned has happened. A call that a crash interrupted has happened 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import copy
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -269,3 +270,40 @@ class Driver:
             self.storage.close()
             return True
         return False
+
+
+def script(driver: Driver) -> None:
+    """A short run with every operation: new segments, replaced entries, compaction, a received snapshot, a restart."""
+    driver.open()
+    driver.write(
+        [Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])]
+    )
+    driver.write([Persist(0, None, make_entries(4, 5, 1, 200)), Persist(1, None, make_entries(1, 2))])
+    driver.write([Persist(0, HardState(2, ""), make_entries(4, 4, 2, 400))])
+    driver.snapshot(0, make_meta(3))
+    driver.storage.compact(0, 3)
+    driver.write([Persist(0, None, make_entries(5, 6, 2, 100))])
+    driver.snapshot(1, make_meta(9, 3))
+    driver.write([Persist(1, HardState(3, "c"), make_entries(10, 11, 3), make_meta(9, 3))])
+    driver.storage.close()
+    driver.open()
+    for index in range(7, 13):
+        driver.write([Persist(0, None, make_entries(index, index, 2, 500))])
+    driver.snapshot(0, make_meta(10, 2))
+    driver.storage.compact(0, 10)
+    driver.storage.compact(1, 9)
+    driver.write([Persist(0, None, make_entries(13, 13, 2)), Persist(1, None, make_entries(12, 12, 3))])
+    driver.storage.close()
+
+
+def crashed_runs(run: Callable[[Driver], None] = script, seed: int = 0, **options: int) -> Iterator[Driver]:
+    """Stop a run before its first effect on the disk, then before its second one, and so on. The last run is complete."""
+    for crash_at in count():
+        driver = Driver(SimulatedFileSystem(), Random(seed), **options)
+        driver.fs.crash_at = crash_at
+        try:
+            run(driver)
+            break
+        except CrashNow:
+            yield driver
+    yield driver

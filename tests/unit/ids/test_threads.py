@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import dis
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -18,6 +16,7 @@ from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
 from coordlib.ids import DEFAULT, TWITTER, Layout, Minter, StandaloneIds, standalone
 from tests.support.forking import in_child
 from tests.support.harnesses.ids import MS, Clock, needs_fork, run_in_threads
+from tests.support.interruption import InterruptAt, _is_minting
 
 both_modes = pytest.mark.parametrize("locked", [False, True], ids=["unlocked", "locked"])
 THREADS = 8
@@ -109,10 +108,6 @@ def test_no_thread_mints_after_revoke() -> None:
 
     lists = run_in_threads(work, threads=THREADS)
     assert max(number for ids in lists for number in ids) < DEFAULT.compose(used[0], 0, 0)
-
-
-def _is_minting(frame: FrameType) -> bool:
-    return frame.f_globals.get("__name__") == "coordlib.ids.minter"
 
 
 class SwitchAt:
@@ -252,40 +247,6 @@ def test_a_revoke_that_interrupts_a_mint_returns_its_id(call: str) -> None:
     with pytest.raises(ClusterClosed):
         minter.mint() if call == "mint" else minter.mint_many(10)
     assert used[0] == DEFAULT.decompose(last)[0] + 1
-
-
-class InterruptAt:
-    """A trace function that runs a signal handler at the n-th point where the interpreter checks for signals."""
-
-    def __init__(
-        self,
-        nth: int,
-        is_meant: Callable[[FrameType], bool] = _is_minting,
-        handler: Callable[[int, FrameType], object] = signal.default_int_handler,
-    ) -> None:
-        self._is_meant = is_meant
-        self._handler = handler
-        self._left = nth
-        self._last: dict[FrameType, str] = {}
-        self.reached = False
-
-    def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
-        if event == "call" and frame.f_back in self._last:
-            self._last[frame.f_back] = ""  # after calls of Python code it does not check
-        if not self._is_meant(frame) or self.reached:
-            return None
-        frame.f_trace_opcodes = True
-        if event == "opcode":
-            last = self._last.get(frame, "RESUME")
-            self._last[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            # Not after JUMP_BACKWARD_NO_INTERRUPT, which is the loop of `yield from`.
-            if last.startswith(("RESUME", "CALL")) or last == "JUMP_BACKWARD":
-                self._left -= 1
-            if self._left == 0:
-                self.reached = True
-                self._last.clear()  # it keeps the frames alive
-                self._handler(signal.SIGINT, frame)
-        return self
 
 
 @pytest.mark.parametrize("call", ["mint", "many"])

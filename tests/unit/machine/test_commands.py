@@ -18,129 +18,17 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import Limits, Machine, StaleRequest, UnknownCommand, commands
-from coordlib.machine.counters import Counters
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
-from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import Block
-from coordlib.machine.streams import EXISTS, Streams
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
+from tests.support.harnesses.machine import COMMANDS, LAYOUT, NONCE, QUERIES
 
-NONCE = bytes(range(16))
-LAYOUT = (41, 12, 10, 1, 0, 1)
-COMMANDS: dict[commands.Command[...], bytes] = {
-    Sessions.open: Sessions.open.encode(NONCE, 10_000, "worker-1"),
-    Sessions.close: Sessions.close.encode(),
-    Sessions.expire: Sessions.expire.encode([3, 4]),
-    Sessions.checkpoint: Sessions.checkpoint.encode([(3, 500), (4, -1)]),
-    MemberRegistry.request: MemberRegistry.request.encode(
-        [("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]
-    ),
-    MemberRegistry.settle: MemberRegistry.settle.encode(["a", "b"], []),
-    MemberRegistry.log_time: MemberRegistry.log_time.encode(-5),
-    MemberRegistry.record_disk: MemberRegistry.record_disk.encode("a", NONCE),
-    Locks.acquire: Locks.acquire.encode(b"lock"),
-    Locks.release: Locks.release.encode(b"lock", 1),
-    Locks.claim: Locks.claim.encode([b"lock", b"other"], permits=3, delay_ms=1000),
-    Locks.seize: Locks.seize.encode(b"lock"),
-    Locks.revoke: Locks.revoke.encode(b"lock"),
-    Locks.tidy: Locks.tidy.encode(),
-    Maps.put: Maps.put.encode_guarded((b"lock", 1), b"m", b"k", b"v"),
-    Maps.insert: Maps.insert.encode(b"m", b"k", b"v"),
-    Maps.setdefault: Maps.setdefault.encode(b"m", b"k", b"v"),
-    Maps.delete: Maps.delete.encode(b"m", b"k"),
-    Maps.pop: Maps.pop.encode(b"m", b"k"),
-    Maps.popitem: Maps.popitem.encode(b"m"),
-    Maps.update: Maps.update.encode(b"m", {b"k": b"v", b"l": b"w"}),
-    Maps.clear: Maps.clear.encode(b"m"),
-    Maps.compare_and_set: Maps.compare_and_set.encode(b"m", b"k", None, b"v"),
-    Maps.keep_history: Maps.keep_history.encode(b"m", 10, None),
-    Maps.limit_history: Maps.limit_history.encode(8 << 20),
-    Maps.tidy: Maps.tidy.encode(),
-    Maps.put_expiring: Maps.put_expiring.encode(b"m", b"k", b"v", 5, False),
-    Maps.add: Maps.add.encode(b"m", b"k", -5),
-    IdWindows.lease: IdWindows.lease.encode(b"orders", LAYOUT, 10_000),
-    IdWindows.renew: IdWindows.renew.encode(b"orders", 0, 1, 10_000),
-    IdWindows.return_: IdWindows.return_.encode(b"orders", 0, 1, 5),
-    IdWindows.skip: IdWindows.skip.encode(1_800_000_000_000),
-    Transactions.decide: Transactions.decide.encode(
-        NONCE,
-        5000,
-        participants=[("db", "a", b"branch")],
-        guards=[(b"lock", 1)],
-        conditions=[
-            Maps.key_is_at.part(b"m", b"k", 3),
-            Maps.range_is_at.part(b"m", 3),
-            Maps.key_equals.part(b"m", b"k", None),
-        ],
-        writes=[
-            Maps.put_key.part(b"m", b"k", b"v"),
-            Maps.delete_key.part(b"m", b"l"),
-            Locks.give_back.part(b"lock", 1),
-        ],
-        otherwise=[Maps.put_key.part(b"m", b"k", b"w")],
-    ),
-    Transactions.pin: Transactions.pin.encode(NONCE, [("db", "a", b"branch")], [(b"lock", 1)]),
-    Transactions.resolve: Transactions.resolve.encode(NONCE),
-    Transactions.forget: Transactions.forget.encode([(NONCE, b"branch")]),
-    Transactions.heuristic: Transactions.heuristic.encode(NONCE, b"branch", "rolled back", "a"),
-    Transactions.catch_up: Transactions.catch_up.encode(2000),
-    Transactions.skip: Transactions.skip.encode(1000),
-    Services.register: Services.register.encode("inventory", "a:1"),
-    Services.unregister: Services.unregister.encode("inventory"),
-    Counters.add: Counters.add.encode(b"hits", 3),
-    Counters.set: Counters.set.encode(b"hits", -3),
-    Streams.append: Streams.append.encode(b"order-1", EXISTS, [(NONCE, "Placed", b"data", b"")]),
-    Streams.delete: Streams.delete.encode(b"order-1", 3),
-    Streams.retain: Streams.retain.encode(1000, 0),
-    Streams.introduce: Streams.introduce.encode(),
-    Streams.tidy: Streams.tidy.encode(),
-}
-QUERIES: dict[commands.Query[...], bytes] = {
-    Maps.get: Maps.get.encode(b"m", b"k"),
-    Maps.get_many: Maps.get_many.encode(b"m", [b"k", b"l"]),
-    Maps.get_versioned: Maps.get_versioned.encode(b"m", b"k"),
-    Maps.contains: Maps.contains.encode(b"m", b"k"),
-    Maps.size: Maps.size.encode(b"m"),
-    Maps.scan: Maps.scan.encode(b"m", b"k", b"l", 10, 1000, 5),
-    Maps.listing: Maps.listing.encode(),
-    Maps.changes: Maps.changes.encode(b"m\xffn", 3, b"k", b"l", 1, 9),
-    Maps.past_size: Maps.past_size.encode(b"m", 5),
-    Maps.versions: Maps.versions.encode(b"m", b"k", 5),
-    Maps.ttl: Maps.ttl.encode(b"map", b"key"),
-    Locks.info: Locks.info.encode(b"lock"),
-    Locks.contenders: Locks.contenders.encode(b"lock"),
-    Locks.obstacle: Locks.obstacle.encode([b"lock"], 2),
-    Locks.pinning: Locks.pinning.encode(["db"]),
-    Locks.listing: Locks.listing.encode(),
-    Locks.acquisition: Locks.acquisition.encode(b"lock", 1, 2),
-    MemberRegistry.member_list: MemberRegistry.member_list.encode(),
-    MemberRegistry.date: MemberRegistry.date.encode(),
-    MemberRegistry.listing: MemberRegistry.listing.encode(),
-    IdWindows.info: IdWindows.info.encode(b"orders"),
-    IdWindows.owner: IdWindows.owner.encode(b"orders", 0, 5),
-    IdWindows.listing: IdWindows.listing.encode(),
-    Transactions.state: Transactions.state.encode(NONCE),
-    Transactions.listing: Transactions.listing.encode(NONCE, 10, True),
-    Transactions.heuristics_listing: Transactions.heuristics_listing.encode((NONCE, b"branch"), 10),
-    Transactions.read: Transactions.read.encode(
-        [Maps.key_is_at.part(b"map", b"key", 3)], Maps.get_versioned.part(b"map", b"key")
-    ),
-    Transactions.clock: Transactions.clock.encode(),
-    Transactions.is_alive: Transactions.is_alive.encode(7),
-    Services.listing: Services.listing.encode("inventory", ("inventory", 3), 10),
-    Counters.value: Counters.value.encode(b"hits"),
-    Streams.read: Streams.read.encode(b"order-1", 3, is_backward=True),
-    Streams.feed: Streams.feed.encode(3, b"order", ["Placed"]),
-    Streams.listing: Streams.listing.encode(b"order-1", 10),
-    Streams.scan: Streams.scan.encode(3, 9, True, b"order", ["Placed"], 5),
-    Streams.receipt: Streams.receipt.encode(b"order-1", NONCE),
-    Streams.span: Streams.span.encode(),
-}
 LIMITS = Limits()
 
 

@@ -18,9 +18,8 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from tests.support.harnesses.machine import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import COMMANDS, QUERIES, Driver, ready, restore, snapshot
 from tests.support.situations import Situations, run_model
-from tests.unit.machine.test_commands import COMMANDS, QUERIES
 
 LOCKS = st.sampled_from([b"x", b"y"])
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])

@@ -20,45 +20,8 @@ from coordlib.machine.streams import (
     Streams,
 )
 from coordlib.machine.transactions import Transactions, TxStatus
-from tests.support.harnesses.machine import Driver, restore, snapshot
-
-ORDER = b"order-17"
-
-
-class Shop(Driver):
-    """A machine with one session, which appends events with ids of their own."""
-
-    def __init__(self, limits: Limits | None = None) -> None:
-        super().__init__(limits)
-        self.session = self.open()
-        self.sequences[self.session] = 0
-        self.events_made = 0
-
-    def make(
-        self, count: int = 1, type: str = "Placed", size: int = 5
-    ) -> list[tuple[bytes, str, bytes, bytes]]:
-        self.events_made += count
-        return [
-            (b"%016d" % number, type, b"%d" % number + b"x" * size, b"")
-            for number in range(self.events_made - count, self.events_made)
-        ]
-
-    def add(self, stream: bytes = ORDER, count: int = 1, expected: int = ANY, **how: Any) -> list[int]:
-        """Append events. Returns version and position of the last one."""
-        command = Streams.append.encode(stream, expected, self.make(count, **how))
-        return self.run(self.session, command, acknowledged=self.last(self.session) + 1)[:2]
-
-    def read(self, stream: bytes = ORDER, *args: Any, **how: Any) -> tuple[list[int], bool]:
-        """The versions on a page, and whether there are more."""
-        *_, is_more, events = self.ask(Streams.read.encode(stream, *args, **how))
-        stored = [StoredEvent.unpack(event) for event in events]
-        assert {event.stream for event in stored} <= {stream}
-        return [event.version for event in stored], is_more
-
-    def feed(self, *args: Any, **how: Any) -> tuple[int, list[int]]:
-        """The position to go on after, and the positions of the events."""
-        after, events = self.ask(Streams.feed.encode(*args, **how))
-        return after, [StoredEvent.unpack(event).position for event in events]
+from tests.support.harnesses.machine import restore, snapshot
+from tests.support.harnesses.streams import ORDER, Shop
 
 
 def test_versions_count_a_stream_and_positions_count_all() -> None:

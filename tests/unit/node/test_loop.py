@@ -13,23 +13,14 @@ from coordlib.machine.maps import Maps
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.effects import Effects
 from coordlib.node.loop import Flag
-from coordlib.node.member.driver import MemberDriver
 from coordlib.node.timers import Timer
 from coordlib.operations.request import Request
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests, WireRequest
+from tests.support.harnesses.loop import ROUTE, bare_driver
 from tests.support.harnesses.node import NOW, make_kernel
 from tests.support.replicas import new_replica
-
-ROUTE = b"route"
-
-
-def bare_driver() -> Any:
-    """A driver without keys, transport and thread."""
-    driver = MemberDriver.__new__(MemberDriver)
-    vars(driver).update(name="n1", _shard_text="", _links=Mock(), _storage=Mock(), _disk=Mock())
-    return driver
 
 
 def test_replies_leave_even_if_the_disk_fails() -> None:

@@ -16,10 +16,10 @@ from coordlib.node.member.requests import ENTRY_OVERHEAD_BYTES
 from coordlib.raft.messages import EntryKind
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Replies, RequestKind, Requests, WireRequest
+from tests.support.harnesses.calls import Village
+from tests.support.harnesses.leader import TTL_MS, Leader, error_of, put, ready_leader
+from tests.support.harnesses.loop import ROUTE
 from tests.support.harnesses.node import NOW, make_kernel, running, write
-from tests.unit.node.member.test_requests import TTL_MS, Leader, error_of, put, ready_leader
-from tests.unit.node.network.test_calls import Village
-from tests.unit.node.test_loop import ROUTE
 
 
 def test_one_client_too_many_detaches_another_only_for_a_while() -> None:

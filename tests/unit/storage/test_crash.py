@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import count, pairwise, product
 from pathlib import Path
@@ -19,7 +18,15 @@ from coordlib.storage.base import Persist
 from coordlib.storage.files import PosixFileSystem
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta
-from tests.support.harnesses.storage import DIRECTORY, Driver, keep_unsynced, lose_unsynced, make_storage
+from tests.support.harnesses.storage import (
+    DIRECTORY,
+    Driver,
+    crashed_runs,
+    keep_unsynced,
+    lose_unsynced,
+    make_storage,
+    script,
+)
 
 FATES = ("keep", "lose", "random", "random", "reverse")
 
@@ -33,43 +40,6 @@ def crash(fs: SimulatedFileSystem, fate: str, rng: Random) -> None:
         fs.crash_with(lambda change: [change], lambda: rng.random() < 0.5, lambda changes: changes.reverse())
     else:
         fs.crash(rng)
-
-
-def script(driver: Driver) -> None:
-    """A short run with every operation: new segments, replaced entries, compaction, a received snapshot, a restart."""
-    driver.open()
-    driver.write(
-        [Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])]
-    )
-    driver.write([Persist(0, None, make_entries(4, 5, 1, 200)), Persist(1, None, make_entries(1, 2))])
-    driver.write([Persist(0, HardState(2, ""), make_entries(4, 4, 2, 400))])
-    driver.snapshot(0, make_meta(3))
-    driver.storage.compact(0, 3)
-    driver.write([Persist(0, None, make_entries(5, 6, 2, 100))])
-    driver.snapshot(1, make_meta(9, 3))
-    driver.write([Persist(1, HardState(3, "c"), make_entries(10, 11, 3), make_meta(9, 3))])
-    driver.storage.close()
-    driver.open()
-    for index in range(7, 13):
-        driver.write([Persist(0, None, make_entries(index, index, 2, 500))])
-    driver.snapshot(0, make_meta(10, 2))
-    driver.storage.compact(0, 10)
-    driver.storage.compact(1, 9)
-    driver.write([Persist(0, None, make_entries(13, 13, 2)), Persist(1, None, make_entries(12, 12, 3))])
-    driver.storage.close()
-
-
-def crashed_runs(run: Callable[[Driver], None] = script, seed: int = 0, **options: int) -> Iterator[Driver]:
-    """Stop a run before its first effect on the disk, then before its second one, and so on. The last run is complete."""
-    for crash_at in count():
-        driver = Driver(SimulatedFileSystem(), Random(seed), **options)
-        driver.fs.crash_at = crash_at
-        try:
-            run(driver)
-            break
-        except CrashNow:
-            yield driver
-    yield driver
 
 
 def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Path) -> None:

@@ -17,8 +17,7 @@ from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.testing.disk import PendingChange, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries
-from tests.support.harnesses.storage import Driver, lose_unsynced
-from tests.unit.storage.test_crash import crashed_runs, script
+from tests.support.harnesses.storage import Driver, crashed_runs, lose_unsynced, script
 
 SECTOR = 512
 SUBSETS_MAX = 5  # up to so many changes and names, all subsets are tried

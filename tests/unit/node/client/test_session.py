@@ -6,12 +6,10 @@ from itertools import pairwise
 
 import pytest
 
-from coordlib.cbor import encode
-from coordlib.config.model import Timing, Tuning
+from coordlib.config.model import Tuning
 from coordlib.errors import (
     ClusterClosed,
     ConditionFailed,
-    CoordError,
     LeadershipLost,
     NoQuorum,
     Overloaded,
@@ -21,10 +19,8 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
-from coordlib.node.client.session import SessionClient
 from coordlib.operations.request import (
     FOREVER_MS,
     Expiry,
@@ -35,68 +31,12 @@ from coordlib.operations.request import (
     Withdrawal,
 )
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, Reply, ReplyStatus, RequestKind, WireRequest
-
-TIMING = Timing(session_ttl_ms=8000)
-DEFAULTS = Tuning()
-
-
-def ok(*values: object) -> bytes:
-    """Encode a successful reply of the machine."""
-    return encode([0, *values])
-
-
-def body() -> bytes:
-    return Maps.put.encode(b"m", b"k", b"v")
-
-
-class Client:
-    """A session client with a clock and a leader that the test controls."""
-
-    def __init__(self, tuning: Tuning = DEFAULTS) -> None:
-        self.session = SessionClient(TIMING, tuning, "me", lambda size: b"\1" * size)
-        self.now = 1000
-        self.session.open(self.now)
-
-    def lead(self, leader: str = "n1") -> list[WireRequest]:
-        self.session.leader_changed(leader, self.now)
-        return self.session.flush(self.now)
-
-    def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:
-        """By default successfully, as a keep-alive is answered: with the log index that the leader has applied."""
-        if body is None:
-            body = ok(77) if status == ReplyStatus.OK else b""
-        self.session.receive([Reply(request.request_id, status, body)], self.now)
-
-    def refuse(self, request: WireRequest, error: CoordError) -> None:
-        self.answer(request, ReplyStatus.ERROR, commands.encode_error(error))
-
-    def connect(self) -> None:
-        (opening,) = self.lead()
-        self.answer(opening, body=ok(77))
-
-    def call(self, *, kind: int = RequestKind.COMMAND, timeout_ms: int = 5000) -> Request:
-        call = Request(kind, body(), self.now + timeout_ms)
-        self.session.submit(call, self.now)
-        return call
-
-    def flush(self) -> list[WireRequest]:
-        return self.session.flush(self.now)
-
-    def tick(self, elapsed_ms: int) -> list[WireRequest]:
-        self.now += elapsed_ms
-        self.session.tick(self.now)
-        return self.flush() if self.session.has_outgoing else []
+from tests.support.harnesses.session import DEFAULTS, TIMING, Client, body, ok, ready_client
 
 
 @pytest.fixture
 def client() -> Client:
     return ready_client()
-
-
-def ready_client(tuning: Tuning = DEFAULTS) -> Client:
-    client = Client(tuning)
-    client.connect()
-    return client
 
 
 def test_commands_wait_for_the_session_and_queries_do_not() -> None:

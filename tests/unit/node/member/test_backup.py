@@ -30,7 +30,7 @@ from coordlib.testing.simulation.world import World
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.messages import LeaderInfo, RequestKind
 from tests.support.harnesses.node import PATIENCE_MS, ask, leader_of, run, running
-from tests.unit.node.member.test_events import append, events_of
+from tests.support.harnesses.streams import append, events_of
 
 
 @pytest.fixture

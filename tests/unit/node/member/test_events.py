@@ -15,7 +15,6 @@ from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.effects import SendEvents
 from coordlib.node.member.disk_space import RESERVE_BYTES
-from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import EventsChunk, RequestKind
@@ -29,6 +28,7 @@ from tests.support.harnesses.node import (
     running,
     start_all,
 )
+from tests.support.harnesses.streams import append, command, events_of
 
 
 @pytest.fixture
@@ -36,22 +36,6 @@ def world() -> Iterator[World]:
     """Return three members that compact their logs early, and send events in many pieces."""
     with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
         yield world
-
-
-def command(member: MemberProcess, body: bytes) -> None:
-    ask(member, RequestKind.COMMAND, body)
-
-
-def append(member: MemberProcess, count: int, first: int = 1) -> None:
-    """Append events one after the other. Each has its position as data."""
-    for position in range(first, first + count):
-        event = (position.to_bytes(16), "Placed", b"%0300d" % position, b"")
-        command(member, Streams.append.encode(b"order-%d" % (position % 7), ANY, [event]))
-
-
-def events_of(process: MemberProcess) -> EventStorage:
-    assert process._storage is not None
-    return process._storage.events(0)
 
 
 def positions(process: MemberProcess) -> list[int]:

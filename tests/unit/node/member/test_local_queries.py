@@ -16,9 +16,9 @@ from coordlib.node.member.local_queries import LocalService
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import Interruption, Request
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply, RequestKind
+from tests.support.harnesses.leader import ready_leader
 from tests.support.harnesses.scripted_log import Log
-from tests.unit.machine.test_streams import Shop
-from tests.unit.node.member.test_requests import ready_leader
+from tests.support.harnesses.streams import Shop
 
 SIZE = Maps.size.encode(b"m")
 

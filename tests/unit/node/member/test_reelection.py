@@ -16,7 +16,7 @@ from coordlib.node.membership import Membership
 from coordlib.raft.messages import EntryKind
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import NOTICE_ID, Reply, ReplyStatus, RequestKind
-from tests.unit.node.member.test_requests import TIMING, TTL_MS, Leader, put
+from tests.support.harnesses.leader import TIMING, TTL_MS, Leader, put
 
 TUNING = Tuning(requests_held_max=4, lock_waits_max=2, expire_batch_max=1)
 LIMITS = Limits(replies_max=4, state_size_bytes_max=1000)

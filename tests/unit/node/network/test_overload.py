@@ -22,10 +22,10 @@ from coordlib.operations.request import Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind, StatusQuery
+from tests.support.harnesses.leader import Leader, put
+from tests.support.harnesses.loop import bare_driver
 from tests.support.harnesses.node import PATIENCE_MS, ask, leader_of, running, separate
-from tests.unit.node.client.test_session import ready_client
-from tests.unit.node.member.test_requests import Leader, put
-from tests.unit.node.test_loop import bare_driver
+from tests.support.harnesses.session import ready_client
 
 VALUE = bytes(100_000)
 READ = Maps.get.encode(b"m", b"k")

@@ -25,7 +25,7 @@ from coordlib.wire.messages import RequestKind, Requests, WireRequest
 from coordlib.wire.schema import KINDS, encode_messages
 from coordlib.wire.transport import FrameReceived, FrameTransport
 from tests.support.harnesses.handshake import Accepting, Dialing
-from tests.unit.node.network.test_links import KEYS, OTHER_KEYS, Ears, Wires, identity
+from tests.support.harnesses.links import KEYS, OTHER_KEYS, Ears, Wires, identity
 
 CLIENT = Claims("orders", KeyRole.CLIENT)
 READER = Claims("dashboard", KeyRole.READ_ONLY)

@@ -1,0 +1,116 @@
+"""A leader's request service, with the test acting as its clients and its log."""
+
+from __future__ import annotations
+
+from coordlib.config.model import Timing, Tuning
+from coordlib.errors import CoordError
+from coordlib.machine import Machine, commands
+from coordlib.machine.limits import Limits
+from coordlib.machine.maps import Maps
+from coordlib.machine.sessions import Sessions
+from coordlib.node.effects import Asker
+from coordlib.node.member.group import ConsensusGroup
+from coordlib.node.membership import Membership
+from coordlib.node.network.scheduler import WorkScheduler
+from coordlib.node.timers import TimerScheduler
+from coordlib.storage.memory import MemoryEvents
+from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+from tests.support.harnesses.scripted_log import Log
+
+TTL_MS = 4000
+TIMING = Timing(session_ttl_ms=TTL_MS)
+DEFAULTS = Tuning()
+
+
+class Leader:
+    """A group of one member, which applies its log when the test says so."""
+
+    def __init__(self, tuning: Tuning = DEFAULTS, limits: Limits | None = None) -> None:
+        self.now = 1000
+        self.log = Log()
+        self.machine = Machine(limits)
+        self.worked_ms = 0
+        self.scheduler = WorkScheduler("n1", tuning, lambda: self.worked_ms)
+        membership = Membership("n1", {"n1": ""})
+        self.group = ConsensusGroup(
+            self.log, self.machine, MemoryEvents(), membership, TIMING, tuning, self.scheduler, self.now
+        )
+        self.service = self.group.service
+        self.timers = TimerScheduler()
+        self.timers.add(self.group.timers)
+        self.request_id = 0
+        self.elect()
+
+    def elect(self, leader: str = "n1", *, knows_time: bool = True) -> None:
+        self.log.elect(leader)
+        self.group.take_news(self.now)
+        if knows_time:
+            self.service.observe_clock("n1", self.now, self.now)
+
+    def commit(self) -> None:
+        """Commit the log and confirm reads, but apply nothing."""
+        self.log.commit()
+        if self.log.has_news:
+            self.group.take_news(self.now)
+
+    def apply(self) -> None:
+        """Commit and apply everything, and answer."""
+        for _ in range(3):
+            self.commit()
+            self.group.apply(self.now)
+
+    def ask(
+        self,
+        kind: int,
+        body: bytes = b"",
+        *,
+        source: Asker = b"client",
+        session: int = 0,
+        sequence: int = 0,
+        acknowledged: int = 0,
+    ) -> int:
+        self.request_id += 1
+        request = WireRequest(self.request_id, kind, session, sequence, acknowledged, body)
+        self.service.handle(source, [request], self.now)
+        return self.request_id
+
+    def replies(self) -> dict[int, Reply]:
+        replies, self.service.replies = self.service.replies, {}
+        return {reply.request_id: reply for batch in replies.values() for reply in batch}
+
+    def open(self) -> int:
+        """Open a session through the log and return its id."""
+        nonce = b"%016d" % self.request_id
+        asked = self.ask(RequestKind.COMMAND, Sessions.open.encode(nonce, TTL_MS, "worker"))
+        self.apply()
+        session = commands.decode_reply(self.replies()[asked].body)[0]
+        assert isinstance(session, int)
+        return session
+
+    def keep_alive(self, session: int) -> int:
+        return self.ask(RequestKind.KEEP_ALIVE, session=session)
+
+    def pass_time(self, elapsed_ms: int) -> None:
+        """Pass the time in steps, as on a running node."""
+        end = self.now + elapsed_ms
+        while self.now < end:
+            self.now = min(end, self.now + 100)
+            self.timers.run(self.now)
+
+
+def ready_leader(tuning: Tuning = DEFAULTS) -> Leader:
+    leader = Leader(tuning)
+    leader.apply()
+    assert leader.service.is_ready
+    return leader
+
+
+def error_of(reply: Reply) -> CoordError:
+    assert reply.status == ReplyStatus.ERROR
+    error = commands.error_reply(reply.body)
+    assert error is not None
+    return error
+
+
+def put(value: bytes = b"v") -> bytes:
+    return Maps.put.encode(b"m", b"k", value)

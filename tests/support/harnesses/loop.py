@@ -1,0 +1,17 @@
+"""A member's driver without its thread."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+from coordlib.node.member.driver import MemberDriver
+
+ROUTE = b"route"
+
+
+def bare_driver() -> Any:
+    """A driver without keys, transport and thread."""
+    driver = MemberDriver.__new__(MemberDriver)
+    vars(driver).update(name="n1", _shard_text="", _links=Mock(), _storage=Mock(), _disk=Mock())
+    return driver

@@ -1,0 +1,73 @@
+"""The client's side of a session, with the test acting as the cluster."""
+
+from __future__ import annotations
+
+from coordlib.cbor import encode
+from coordlib.config.model import Timing, Tuning
+from coordlib.errors import (
+    CoordError,
+)
+from coordlib.machine import commands
+from coordlib.machine.maps import Maps
+from coordlib.node.client.session import SessionClient
+from coordlib.operations.request import (
+    Request,
+)
+from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
+
+TIMING = Timing(session_ttl_ms=8000)
+DEFAULTS = Tuning()
+
+
+def ok(*values: object) -> bytes:
+    """Encode a successful reply of the machine."""
+    return encode([0, *values])
+
+
+class Client:
+    """A session client with a clock and a leader that the test controls."""
+
+    def __init__(self, tuning: Tuning = DEFAULTS) -> None:
+        self.session = SessionClient(TIMING, tuning, "me", lambda size: b"\1" * size)
+        self.now = 1000
+        self.session.open(self.now)
+
+    def lead(self, leader: str = "n1") -> list[WireRequest]:
+        self.session.leader_changed(leader, self.now)
+        return self.session.flush(self.now)
+
+    def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:
+        """By default successfully, as a keep-alive is answered: with the log index that the leader has applied."""
+        if body is None:
+            body = ok(77) if status == ReplyStatus.OK else b""
+        self.session.receive([Reply(request.request_id, status, body)], self.now)
+
+    def refuse(self, request: WireRequest, error: CoordError) -> None:
+        self.answer(request, ReplyStatus.ERROR, commands.encode_error(error))
+
+    def connect(self) -> None:
+        (opening,) = self.lead()
+        self.answer(opening, body=ok(77))
+
+    def call(self, *, kind: int = RequestKind.COMMAND, timeout_ms: int = 5000) -> Request:
+        call = Request(kind, body(), self.now + timeout_ms)
+        self.session.submit(call, self.now)
+        return call
+
+    def flush(self) -> list[WireRequest]:
+        return self.session.flush(self.now)
+
+    def tick(self, elapsed_ms: int) -> list[WireRequest]:
+        self.now += elapsed_ms
+        self.session.tick(self.now)
+        return self.flush() if self.session.has_outgoing else []
+
+
+def ready_client(tuning: Tuning = DEFAULTS) -> Client:
+    client = Client(tuning)
+    client.connect()
+    return client
+
+
+def body() -> bytes:
+    return Maps.put.encode(b"m", b"k", b"v")

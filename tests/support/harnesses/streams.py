@@ -1,0 +1,69 @@
+"""Event streams, on a single machine and in a simulated cluster."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordlib.machine import Limits
+from coordlib.machine.streams import ANY, StoredEvent, Streams
+from coordlib.storage.base import EventStorage
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.wire.messages import RequestKind
+from tests.support.harnesses.machine import Driver
+from tests.support.harnesses.node import (
+    ask,
+)
+
+ORDER = b"order-17"
+
+
+class Shop(Driver):
+    """A machine with one session, which appends events with ids of their own."""
+
+    def __init__(self, limits: Limits | None = None) -> None:
+        super().__init__(limits)
+        self.session = self.open()
+        self.sequences[self.session] = 0
+        self.events_made = 0
+
+    def make(
+        self, count: int = 1, type: str = "Placed", size: int = 5
+    ) -> list[tuple[bytes, str, bytes, bytes]]:
+        self.events_made += count
+        return [
+            (b"%016d" % number, type, b"%d" % number + b"x" * size, b"")
+            for number in range(self.events_made - count, self.events_made)
+        ]
+
+    def add(self, stream: bytes = ORDER, count: int = 1, expected: int = ANY, **how: Any) -> list[int]:
+        """Append events. Returns version and position of the last one."""
+        command = Streams.append.encode(stream, expected, self.make(count, **how))
+        return self.run(self.session, command, acknowledged=self.last(self.session) + 1)[:2]
+
+    def read(self, stream: bytes = ORDER, *args: Any, **how: Any) -> tuple[list[int], bool]:
+        """The versions on a page, and whether there are more."""
+        *_, is_more, events = self.ask(Streams.read.encode(stream, *args, **how))
+        stored = [StoredEvent.unpack(event) for event in events]
+        assert {event.stream for event in stored} <= {stream}
+        return [event.version for event in stored], is_more
+
+    def feed(self, *args: Any, **how: Any) -> tuple[int, list[int]]:
+        """The position to go on after, and the positions of the events."""
+        after, events = self.ask(Streams.feed.encode(*args, **how))
+        return after, [StoredEvent.unpack(event).position for event in events]
+
+
+def command(member: MemberProcess, body: bytes) -> None:
+    ask(member, RequestKind.COMMAND, body)
+
+
+def append(member: MemberProcess, count: int, first: int = 1) -> None:
+    """Append events one after the other. Each has its position as data."""
+    for position in range(first, first + count):
+        event = (position.to_bytes(16), "Placed", b"%0300d" % position, b"")
+        command(member, Streams.append.encode(b"order-%d" % (position % 7), ANY, [event]))
+
+
+def events_of(process: MemberProcess) -> EventStorage:
+    assert process._storage is not None
+    return process._storage.events(0)

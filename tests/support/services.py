@@ -1,0 +1,35 @@
+"""A small service, and a call that carries the current transaction."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import coordlib
+
+
+class Shelf:
+    """A service with a journal."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def name(self) -> str:
+        return self._name
+
+    def prepare(self, transaction: object) -> bytes:
+        return b""
+
+    def restore(self, reserved: bytes) -> None: ...
+    def commit(self, reserved: bytes) -> None: ...
+    def abort(self, reserved: bytes) -> None: ...
+
+
+def call(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> None:
+    """One request with its response."""
+    with cluster.export_transaction("call") as exported:
+        tx = cluster.join_transaction(exported.header, "call")
+        with contextlib.suppress(coordlib.CoordError), tx:
+            handler(tx)
+        exported.receive(tx.vote)
