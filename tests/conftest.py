@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 
 import coordlib
 from coordlib.testing.etcd import EtcdCluster
-from tests.support.clusters import Trio
+from tests.support.clusters import ThreeMembers
 from tests.support.etcd import servers
 
 pytest.register_assert_rewrite("tests.support.conformance")
@@ -76,25 +76,25 @@ def etcd_url(etcd: EtcdCluster) -> str:
 
 
 @pytest.fixture
-def make_trio(tmp_path: Path) -> Iterator[Callable[..., Trio]]:
-    trios: list[Trio] = []
+def start_three_members(tmp_path: Path) -> Iterator[Callable[..., ThreeMembers]]:
+    started: list[ThreeMembers] = []
 
-    def make(**settings: Any) -> Trio:
-        trio = Trio(tmp_path, **settings)
-        trios.append(trio)
-        trio.start()
-        for node in trio.nodes.values():
+    def make(**settings: Any) -> ThreeMembers:
+        three_members = ThreeMembers(tmp_path, **settings)
+        started.append(three_members)
+        three_members.start()
+        for node in three_members.nodes.values():
             node.start()
-        return trio
+        return three_members
 
     yield make
-    for trio in trios:
-        trio.discard()
+    for three_members in started:
+        three_members.discard()
 
 
 @pytest.fixture
-def trio(make_trio: Callable[..., Trio]) -> Trio:
-    return make_trio()
+def three_members(start_three_members: Callable[..., ThreeMembers]) -> ThreeMembers:
+    return start_three_members()
 
 
 @pytest.fixture

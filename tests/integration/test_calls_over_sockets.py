@@ -24,7 +24,7 @@ from coordlib.node.effects import InboundCall
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations.request import Request, run
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RequestKind
-from tests.support.clusters import Trio
+from tests.support.clusters import ThreeMembers
 
 
 def driver_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> ClientDriver:
@@ -55,10 +55,12 @@ def serve(cluster: coordlib.Cluster | coordlib.AsyncCluster, name: bytes) -> int
     return driver.view.session_id
 
 
-def test_members_and_clients_call_each_other(trio: Trio) -> None:
+def test_members_and_clients_call_each_other(three_members: ThreeMembers) -> None:
     """All pairs, with bodies up to the limit."""
-    with trio.connect(name="c1") as one, trio.connect(name="c2") as other:
-        everybody = {name.encode(): node for name, node in [*trio.nodes.items(), ("c1", one), ("c2", other)]}
+    with three_members.connect(name="c1") as one, three_members.connect(name="c2") as other:
+        everybody = {
+            name.encode(): node for name, node in [*three_members.nodes.items(), ("c1", one), ("c2", other)]
+        }
         sessions = {name: serve(cluster, name) for name, cluster in everybody.items()}
         for cluster in everybody.values():
             for name, session in sessions.items():

@@ -13,7 +13,7 @@ import pytest
 
 import coordlib
 from coordlib.sharding import shard_of, tag_of
-from tests.support.clusters import SECRET, Trio
+from tests.support.clusters import SECRET, ThreeMembers
 
 Kind = type[coordlib.Cluster] | type[coordlib.AsyncCluster]
 SHARDS = 4
@@ -29,12 +29,12 @@ def local(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
 def members(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Three members on real sockets and files. The handle is that of a follower."""
     directory = request.getfixturevalue("tmp_path_factory").mktemp("members")
-    trio = Trio(directory)
+    three_members = ThreeMembers(directory)
     try:
-        trio.start(["local", "n2", "n3"], leader="n2", kinds={"local": kind})
-        yield trio.nodes.pop("local")
+        three_members.start(["local", "n2", "n3"], leader="n2", kinds={"local": kind})
+        yield three_members.nodes.pop("local")
     finally:
-        trio.discard()
+        three_members.discard()
         shutil.rmtree(directory, ignore_errors=True)  # each member has reserved space for its log
 
 

@@ -119,7 +119,7 @@ def no_handover() -> AbstractContextManager[object]:
     return patch("coordlib.node.process.server.STOP_SECONDS", 0)
 
 
-class Trio:
+class ThreeMembers:
     """Three members in this process, on real sockets and files."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
@@ -133,7 +133,7 @@ class Trio:
         tuning = arguments.pop("tuning", Tuning())
         with patch.object(cluster_base, "Tuning", partial(replace, tuning)):
             made: coordlib.Cluster = kind(
-                "trio", node=name, members=self.members, data_dir=self.directory / name, **arguments
+                "three_members", node=name, members=self.members, data_dir=self.directory / name, **arguments
             )
         return made
 
@@ -172,7 +172,7 @@ class Trio:
         return leaders[0]
 
     def connect(self, **settings: Any) -> coordlib.Cluster:
-        arguments = {"secret": SECRET, "cluster": "trio", **settings}
+        arguments = {"secret": SECRET, "cluster": "three_members", **settings}
         return coordlib.connect(",".join(self.members.values()), **arguments)
 
     def close(self, timeout: float = 1) -> None:

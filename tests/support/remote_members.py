@@ -27,7 +27,7 @@ from examples.demo.hosts import kill_member
 from tests.faults.rig.network import Link, Seen, links_between
 from tests.faults.rig.proxy import ProxyNetwork
 
-__all__ = ["Application", "Fleet", "Links", "Requests"]
+__all__ = ["Application", "Links", "RemoteMembers", "Requests"]
 
 T = TypeVar("T")
 
@@ -175,7 +175,7 @@ class Links:
         return self._do(self._network.heal())
 
 
-class Fleet:
+class RemoteMembers:
     """
     Members on loopback, each with an application and its own directory.
 

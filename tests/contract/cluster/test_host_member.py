@@ -25,7 +25,7 @@ import coordlib
 from coordlib.node.process import host_supervisor
 from coordlib.system import monotonic_ms
 from coordlib.testing.ports import free_endpoints, free_port
-from tests.support.clusters import OTHER_SECRET, SECRET, Trio, environment_of, member_of
+from tests.support.clusters import OTHER_SECRET, SECRET, ThreeMembers, environment_of, member_of
 from tests.support.forking import in_child
 from tests.support.programs import Program, has_ended, host_of, pause, until
 from tests.support.services import Shelf
@@ -294,11 +294,11 @@ def test_corruption_is_reported_once_and_not_retried(
 
 @pytest.mark.slow
 def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
-    make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
+    start_three_members: Callable[..., ThreeMembers], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Meanwhile its application works on, and keeps its lock."""
-    trio = make_trio(isolation="process")
-    cluster, directory = trio.nodes["n1"], trio.directory / "n1"
+    three_members = start_three_members(isolation="process")
+    cluster, directory = three_members.nodes["n1"], three_members.directory / "n1"
     pid = host_of(directory)
     with cluster.lock("a") as grant:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, 0))  # every write fails
@@ -323,10 +323,10 @@ def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
 
 
 def test_a_member_on_a_thread_stays_down_after_a_failed_write(
-    trio: Trio, caplog: pytest.LogCaptureFixture
+    three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
 ) -> None:
     """This process cannot trust what it reads from the directory. Its application goes on."""
-    cluster = trio.nodes["n1"]
+    cluster = three_members.nodes["n1"]
 
     def fail(*_: object) -> None:
         raise coordlib.errors.StorageFailed("the disk is gone")
@@ -339,11 +339,13 @@ def test_a_member_on_a_thread_stays_down_after_a_failed_write(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("whose", ["leader", "follower"])
-def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., Trio], whose: str) -> None:
+def test_an_application_goes_on_while_its_member_hangs(
+    start_three_members: Callable[..., ThreeMembers], whose: str
+) -> None:
     """As it does when its disk hangs. A new worker starts, too."""
-    trio = make_trio(isolation="process")
-    name = next(name for name in trio.nodes if (name == trio.leader) == (whose == "leader"))
-    cluster, pid = trio.nodes[name], host_of(trio.directory / name)
+    three_members = start_three_members(isolation="process")
+    name = next(name for name in three_members.nodes if (name == three_members.leader) == (whose == "leader"))
+    cluster, pid = three_members.nodes[name], host_of(three_members.directory / name)
     flags = cluster.map("flags", consistency="sequential")
     flags["a"] = 0
     with cluster.lock("a") as grant:
@@ -351,25 +353,27 @@ def test_an_application_goes_on_while_its_member_hangs(make_trio: Callable[..., 
         try:
             flags.put("a", 1, guard=grant)
             assert flags["a"] == 1
-            with trio.make(name) as worker:
+            with three_members.make(name) as worker:
                 assert worker.map("flags")["a"] == 1
         finally:
             os.kill(pid, signal.SIGCONT)
 
 
 @pytest.mark.slow
-def test_a_log_handler_that_hangs_delays_no_callback(make_trio: Callable[..., Trio]) -> None:
+def test_a_log_handler_that_hangs_delays_no_callback(
+    start_three_members: Callable[..., ThreeMembers],
+) -> None:
     """The application's log file may be on the disk that hangs."""
-    trio = make_trio(election_timeout=(0.3, 0.6))
+    three_members = start_three_members(election_timeout=(0.3, 0.6))
     is_over, is_lost = threading.Event(), threading.Event()
     handler = logging.Handler()
     handler.handle = lambda record: is_over.wait()  # type: ignore[method-assign]
-    with trio.connect(session_ttl=4) as client:
+    with three_members.connect(session_ttl=4) as client:
         client.lock("a", on_lost=lambda _: is_lost.set()).acquire()
         logging.getLogger("coordlib").addHandler(handler)
         try:
             assert not is_lost.is_set()
-            trio.close()
+            three_members.close()
             assert is_lost.wait(30)
         finally:
             is_over.set()
@@ -683,11 +687,11 @@ def test_a_forked_child_inherits_watches_but_not_hosting(environment: dict[str, 
         assert lines == ["['before its first use', 'later']", "nobody serves", "True"]
 
 
-def test_a_new_runtime_knows_the_members_that_the_last_one_has_learnt(trio: Trio) -> None:
+def test_a_new_runtime_knows_the_members_that_the_last_one_has_learnt(three_members: ThreeMembers) -> None:
     """The only member in its settings is gone by then."""
-    with coordlib.connect(trio.members["n1"], cluster="trio", secret=SECRET) as client:
+    with coordlib.connect(three_members.members["n1"], cluster="three_members", secret=SECRET) as client:
         until(lambda: len(client.stats()["connected"]) == 3)
-    trio.nodes.pop("n1").close()
+    three_members.nodes.pop("n1").close()
     with client:
         client.map("m")["k"] = 1
 

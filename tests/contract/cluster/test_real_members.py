@@ -13,26 +13,28 @@ from coordlib.api.base import ask_gen
 from coordlib.config.model import Tuning
 from coordlib.machine.members import MemberRegistry
 from coordlib.wire.messages import RequestKind
-from tests.support.clusters import OTHER_SECRET, SECRET, Trio, assert_start_fails
+from tests.support.clusters import OTHER_SECRET, SECRET, ThreeMembers, assert_start_fails
 from tests.support.programs import until
 
 
-def test_reads_see_all_earlier_writes_of_every_node(trio: Trio) -> None:
+def test_reads_see_all_earlier_writes_of_every_node(three_members: ThreeMembers) -> None:
     """Reads are linearizable."""
-    with trio.connect(name="visitor") as client:
-        handles = {**trio.nodes, "client": client}
+    with three_members.connect(name="visitor") as client:
+        handles = {**three_members.nodes, "client": client}
         for writer, handle in handles.items():
             handle.map("m")["writer"] = writer
             assert [other.map("m")["writer"] for other in handles.values()] == [writer] * 4
         with client.lock("a") as grant:
-            assert trio.nodes["n1"].lock("a").info() == ("visitor", grant.token, 0, "holding")
-            assert trio.nodes["n2"].lock("a").acquire(timeout=0) is None
+            assert three_members.nodes["n1"].lock("a").info() == ("visitor", grant.token, 0, "holding")
+            assert three_members.nodes["n2"].lock("a").acquire(timeout=0) is None
 
 
 @pytest.mark.slow
-def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(trio: Trio) -> None:
+def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(
+    three_members: ThreeMembers,
+) -> None:
     """The requests are made by hand, because the API refuses most of them."""
-    node = trio.nodes["n1"]._node
+    node = three_members.nodes["n1"]._node
 
     def add(*members: tuple[str, str]) -> None:
         request = MemberRegistry.request.encode([(*member, True) for member in members], [], [], [])
@@ -42,109 +44,119 @@ def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(trio:
         add(("x" * 256, "tcp://127.0.0.1:1"))
     endpoints = ["\0", "tcp://\0:1", "ipc://\0", "ipc:///" + "x" * 240, "tcp://\U0010ffff:0", "memory://x"]
     add(*[(f"\0\n\U0010ffff{number}", endpoint) for number, endpoint in enumerate(endpoints)])
-    names = list(trio.nodes)
-    trio.close()
-    trio.restart(names)
-    with trio.connect() as client:
+    names = list(three_members.nodes)
+    three_members.close()
+    three_members.restart(names)
+    with three_members.connect() as client:
         client.map("m")["k"] = 1
-        assert [each.map("m")["k"] for each in trio.nodes.values()] == [1, 1, 1]
+        assert [each.map("m")["k"] for each in three_members.nodes.values()] == [1, 1, 1]
 
 
-def test_a_closing_leader_hands_over(trio: Trio) -> None:
+def test_a_closing_leader_hands_over(three_members: ThreeMembers) -> None:
     """Its locks are free at once, and another member leads."""
-    leader = trio.leader
-    rest = [node for name, node in trio.nodes.items() if name != leader]
-    with trio.connect() as client:
+    leader = three_members.leader
+    rest = [node for name, node in three_members.nodes.items() if name != leader]
+    with three_members.connect() as client:
         client.map("m")["k"] = 1
-        trio.nodes[leader].lock("a").acquire()
-        trio.nodes.pop(leader).close()
+        three_members.nodes[leader].lock("a").acquire()
+        three_members.nodes.pop(leader).close()
         rest[0].map("m")["k"] = 2
         with client.lock("a", timeout=1):
             assert client.map("m")["k"] == 2
     assert rest[0].stats()["leader"] != leader
 
 
-def test_the_whole_cluster_restarts_from_its_disks(trio: Trio) -> None:
+def test_the_whole_cluster_restarts_from_its_disks(three_members: ThreeMembers) -> None:
     """No acknowledged write is lost, and tokens go on rising."""
-    trio.nodes["n1"].map("m")["k"] = "kept"
-    with trio.nodes["n2"].lock("a") as grant:
+    three_members.nodes["n1"].map("m")["k"] = "kept"
+    with three_members.nodes["n2"].lock("a") as grant:
         token = grant.token
-    names = list(trio.nodes)
-    with trio.connect() as client:
-        uuids = {node._node.cluster_uuid for node in (*trio.nodes.values(), client)}
-    trio.close()
-    trio.restart(names)
-    assert {node._node.cluster_uuid for node in trio.nodes.values()} == uuids
+    names = list(three_members.nodes)
+    with three_members.connect() as client:
+        uuids = {node._node.cluster_uuid for node in (*three_members.nodes.values(), client)}
+    three_members.close()
+    three_members.restart(names)
+    assert {node._node.cluster_uuid for node in three_members.nodes.values()} == uuids
     assert len(uuids) == 1
-    assert trio.nodes["n3"].map("m")["k"] == "kept"
-    with trio.nodes["n1"].lock("a") as grant:
+    assert three_members.nodes["n3"].map("m")["k"] == "kept"
+    with three_members.nodes["n1"].lock("a") as grant:
         assert grant.token > token
 
 
-def test_a_follower_far_behind_catches_up_by_a_snapshot(make_trio: Callable[..., Trio]) -> None:
+def test_a_follower_far_behind_catches_up_by_a_snapshot(
+    start_three_members: Callable[..., ThreeMembers],
+) -> None:
     """The leader has removed the part of the log that it needs."""
-    trio = make_trio(tuning=Tuning(snapshot_entries=40, entries_retained=5, chunk_size_bytes=5000))
-    gone = next(name for name in trio.nodes if name != trio.leader)
-    trio.nodes.pop(gone).close()
-    writer = next(iter(trio.nodes.values()))
+    three_members = start_three_members(
+        tuning=Tuning(snapshot_entries=40, entries_retained=5, chunk_size_bytes=5000)
+    )
+    gone = next(name for name in three_members.nodes if name != three_members.leader)
+    three_members.nodes.pop(gone).close()
+    writer = next(iter(three_members.nodes.values()))
     expected = {}
     for i in range(100):
         expected[i] = "x" * 500
         writer.map("m")[i] = expected[i]
-    assert trio.nodes[trio.leader].stats()["first_index"] > 50
-    trio.restart([gone])
-    back = trio.nodes[gone]
+    assert three_members.nodes[three_members.leader].stats()["first_index"] > 50
+    three_members.restart([gone])
+    back = three_members.nodes[gone]
     # Ask the member itself, because other members may answer the reads of its application.
-    committed = trio.nodes[trio.leader].stats()["commit_index"]
+    committed = three_members.nodes[three_members.leader].stats()["commit_index"]
     until(lambda: back.stats().get("applied_index", 0) >= committed)
     until(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
     assert back.map("m").snapshot() == expected
     assert back.stats()["snapshot_index"] > 0
 
 
-def test_a_client_follows_the_leader(trio: Trio) -> None:
+def test_a_client_follows_the_leader(three_members: ThreeMembers) -> None:
     """Its session, locks and requests survive a change of leader."""
-    with trio.connect() as client:
+    with three_members.connect() as client:
         client.map("m")["k"] = 0
         with client.lock("a") as grant:
-            trio.nodes.pop(trio.leader).close()
+            three_members.nodes.pop(three_members.leader).close()
             for i in range(1, 20):
                 client.map("m").put("k", i, guard=grant)
             grant.ensure_held()
         assert client.map("m")["k"] == 19
 
 
-def test_a_client_needs_the_address_of_one_member(trio: Trio) -> None:
+def test_a_client_needs_the_address_of_one_member(three_members: ThreeMembers) -> None:
     """It learns the others from it, the leader too."""
-    for endpoint in trio.members.values():
-        with coordlib.connect(endpoint, cluster="trio", secret=SECRET) as client:
+    for endpoint in three_members.members.values():
+        with coordlib.connect(endpoint, cluster="three_members", secret=SECRET) as client:
             client.map("m")["k"] = endpoint
 
 
-def test_a_wrong_secret_is_reported_on_both_sides(trio: Trio, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wrong_secret_is_reported_on_both_sides(
+    three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
+) -> None:
     """In the error of the new node, and in the log of the others, which go on."""
-    gone = next(name for name in trio.nodes if name != trio.leader)
-    trio.nodes.pop(gone).close()
-    stranger = trio.make(gone, secret=OTHER_SECRET, start_timeout=2.0)
+    gone = next(name for name in three_members.nodes if name != three_members.leader)
+    three_members.nodes.pop(gone).close()
+    stranger = three_members.make(gone, secret=OTHER_SECRET, start_timeout=2.0)
     with caplog.at_level(logging.WARNING, "coordlib"):
         assert_start_fails(stranger, "COORDLIB_SECRET")
     texts = [record.getMessage() for record in caplog.records if "secret" in record.getMessage()]
-    assert any(text.startswith(name) for text in texts for name in trio.nodes), texts
+    assert any(text.startswith(name) for text in texts for name in three_members.nodes), texts
     assert len(texts) < 12, "the log repeats itself"
-    node = next(iter(trio.nodes.values()))
+    node = next(iter(three_members.nodes.values()))
     node.map("m")["k"] = 1
     assert any(key.startswith("refused") for key in node.stats()["wire"])
-    assert_start_fails(trio.connect(secret=OTHER_SECRET, start_timeout=0.2), "COORDLIB_SECRET")
+    assert_start_fails(three_members.connect(secret=OTHER_SECRET, start_timeout=0.2), "COORDLIB_SECRET")
 
 
-def test_a_request_without_a_quorum_ends_at_its_deadline(make_trio: Callable[..., Trio]) -> None:
+def test_a_request_without_a_quorum_ends_at_its_deadline(
+    start_three_members: Callable[..., ThreeMembers],
+) -> None:
     """The error says whether it may have happened."""
-    trio = make_trio(request_timeout=1.0, election_timeout=(0.3, 0.6))  # no lease outlasts the first request
-    last = next(name for name in trio.nodes if name != trio.leader)
-    node = trio.nodes[last]
-    for name in list(trio.nodes):
+    three_members = start_three_members(
+        request_timeout=1.0, election_timeout=(0.3, 0.6)
+    )  # no lease outlasts the first request
+    last = next(name for name in three_members.nodes if name != three_members.leader)
+    node = three_members.nodes[last]
+    for name in list(three_members.nodes):
         if name != last:
-            trio.nodes.pop(name).close()
+            three_members.nodes.pop(name).close()
     with pytest.raises((coordlib.NoQuorum, coordlib.CommitTimeout)):
         node.map("m")["k"] = 1
     with pytest.raises(coordlib.NoQuorum):
@@ -153,16 +165,16 @@ def test_a_request_without_a_quorum_ends_at_its_deadline(make_trio: Callable[...
 
 @pytest.mark.slow
 def test_everybody_says_why_there_is_no_leader(
-    trio: Trio, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    three_members: ThreeMembers, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In the log, once, and in `stats()["problems"]`. A member names those that are missing, a client those it reaches."""
     monkeypatch.setattr("coordlib.node.loop.NO_QUORUM_MS", 1000)
-    last, *others = trio.nodes
-    with trio.connect(name="visitor") as client, caplog.at_level(logging.WARNING, "coordlib"):
-        handles = {last: trio.nodes[last], "visitor": client}
+    last, *others = three_members.nodes
+    with three_members.connect(name="visitor") as client, caplog.at_level(logging.WARNING, "coordlib"):
+        handles = {last: three_members.nodes[last], "visitor": client}
         assert [handle.stats()["problems"] for handle in handles.values()] == [[], []]
         for name in others:
-            trio.nodes.pop(name).close(timeout=1)
+            three_members.nodes.pop(name).close(timeout=1)
 
         def logged() -> dict[str, str]:
             records = [r for r in caplog.records if getattr(r, "event", "") == "node.no-quorum"]
@@ -172,19 +184,19 @@ def test_everybody_says_why_there_is_no_leader(
         for name, handle in handles.items():
             assert all(text in logged()[name] for text in handle.stats()["problems"])
         for name in others:
-            assert f"member {name!r} at {trio.members[name]} does not answer" in logged()[last]
+            assert f"member {name!r} at {three_members.members[name]} does not answer" in logged()[last]
         assert f"connected to {last}, but" in logged()["visitor"]
 
 
-def test_stats_have_stable_keys(trio: Trio) -> None:
+def test_stats_have_stable_keys(three_members: ThreeMembers) -> None:
     """Members, roles, indexes and counters."""
-    leader = trio.leader
+    leader = three_members.leader
 
     def known() -> dict[str, Any]:
-        return trio.nodes[leader].stats()
+        return three_members.nodes[leader].stats()
 
     stats = known()
     assert stats["role"] == "leader"
     assert {"term", "commit_index", "applied_index", "sessions", "members", "counters", "wire"} <= set(stats)
-    assert set(stats["members"]) == set(trio.members)
+    assert set(stats["members"]) == set(three_members.members)
     until(lambda: all("lag" in entry for entry in known()["members"].values()))

@@ -239,8 +239,8 @@ def test_a_watch_tells_of_changes(cluster: coordlib.Cluster) -> None:
 
 
 @pytest.fixture
-def client(trio: Any) -> Iterator[coordlib.Cluster]:
-    with trio.connect() as client:
+def client(three_members: Any) -> Iterator[coordlib.Cluster]:
+    with three_members.connect() as client:
         yield client
 
 
@@ -286,11 +286,11 @@ def test_a_map_alone_starts_no_node() -> None:
     assert cluster._node.current_driver is None
 
 
-def test_a_short_client_sees_everything_and_loses_nothing(trio: Any) -> None:
+def test_a_short_client_sees_everything_and_loses_nothing(three_members: Any) -> None:
     """Its first read shows what the members have, and its last write outlives it without a `flush`."""
     seen = []
     for number in range(3):
-        with trio.connect() as client:
+        with three_members.connect() as client:
             online = client.map("online", consistency="eventual")
             seen.append(len(online))
             online[number] = "here"
@@ -313,9 +313,11 @@ def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
     assert next(watch).key == "parent"
 
 
-def test_members_and_clients_see_each_other_without_a_quorum(trio: Any, client: coordlib.Cluster) -> None:
+def test_members_and_clients_see_each_other_without_a_quorum(
+    three_members: Any, client: coordlib.Cluster
+) -> None:
     """Two of three members stop. The others go on, also after a restart of the last one."""
-    nodes = [*trio.nodes.values(), client]
+    nodes = [*three_members.nodes.values(), client]
     maps = [node.map("online", consistency="eventual") for node in nodes]
     for number, online in enumerate(maps):
         online[number] = "here"
@@ -323,15 +325,15 @@ def test_members_and_clients_see_each_other_without_a_quorum(trio: Any, client: 
     until(lambda: all(online == everybody for online in maps))
     client.map("online", consistency="eventual").flush(timeout=5)
     for name in ("n2", "n3"):
-        trio.nodes.pop(name).close(timeout=1)
+        three_members.nodes.pop(name).close(timeout=1)
     maps[3]["client"] = "alone"
     until(lambda: maps[0].get("client") == "alone")
     maps[0].flush(timeout=5)
-    trio.nodes.pop("n1").close(timeout=0)
+    three_members.nodes.pop("n1").close(timeout=0)
     with pytest.raises(CommitTimeout, match="not on a disk yet"):
         maps[3]["client"] = "more alone"
         maps[3].flush(timeout=0.2)
-    again = trio.nodes["n1"] = trio.make("n1")
+    again = three_members.nodes["n1"] = three_members.make("n1")
     again.start(wait=False)
     online = again.map("online", consistency="eventual")
     until(lambda: (online.get(0), online.get("client")) == ("here", "more alone"))

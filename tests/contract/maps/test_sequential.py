@@ -13,7 +13,7 @@ import pytest
 
 import coordlib
 from coordlib.testing import Simulation
-from tests.support.clusters import Trio, client_of
+from tests.support.clusters import ThreeMembers, client_of
 from tests.support.forking import in_child
 from tests.support.programs import until
 
@@ -155,17 +155,19 @@ def test_no_write_waits_for_a_heartbeat() -> None:
             sim.run_until(lambda: application.is_done, seconds=60)  # noqa: B023  # called at once
 
 
-def test_reads_go_on_without_a_quorum(make_trio: Callable[..., Trio]) -> None:
+def test_reads_go_on_without_a_quorum(start_three_members: Callable[..., ThreeMembers]) -> None:
     """They say how old they may be."""
-    trio = make_trio(session_ttl=3.0, election_timeout=(0.3, 0.6))  # a keep-alive renews the age every second
-    name = next(name for name in trio.nodes if name != trio.leader)
-    cluster = trio.nodes.pop(name)
+    three_members = start_three_members(
+        session_ttl=3.0, election_timeout=(0.3, 0.6)
+    )  # a keep-alive renews the age every second
+    name = next(name for name in three_members.nodes if name != three_members.leader)
+    cluster = three_members.nodes.pop(name)
     flags = cluster.map("flags", consistency="sequential")
     flags["new"] = True
     before = flags.age()
     assert before is not None
     assert before < 3
-    trio.close()  # all others
+    three_members.close()  # all others
     time.sleep(1.5)
     assert flags["new"] is True
     assert flags.snapshot() == {"new": True}
@@ -177,12 +179,14 @@ def test_reads_go_on_without_a_quorum(make_trio: Callable[..., Trio]) -> None:
         flags["new"]
 
 
-def test_a_value_that_was_waited_for_is_read_next(trio: Trio) -> None:
+def test_a_value_that_was_waited_for_is_read_next(three_members: ThreeMembers) -> None:
     """Also if another member has told it."""
-    with trio.connect() as client:
-        handles = [node.map("flags", consistency="sequential") for node in (*trio.nodes.values(), client)]
+    with three_members.connect() as client:
+        handles = [
+            node.map("flags", consistency="sequential") for node in (*three_members.nodes.values(), client)
+        ]
         for number in range(20):
-            trio.nodes[trio.leader].map("flags")["ready"] = number
+            three_members.nodes[three_members.leader].map("flags")["ready"] = number
             for flags in handles:
                 assert flags.wait_for("ready", lambda value, number=number: value == number) == number  # type: ignore[misc]
                 assert flags["ready"] == number
@@ -198,9 +202,9 @@ def test_a_map_without_history_is_followed_as_well() -> None:
             assert flags["new"] == number
 
 
-def test_a_forked_child_has_a_copy_of_its_own(trio: Trio) -> None:
+def test_a_forked_child_has_a_copy_of_its_own(three_members: ThreeMembers) -> None:
     """What it has inherited from its parent would never change."""
-    with trio.connect() as client:
+    with three_members.connect() as client:
         flags = client.map("flags", consistency="sequential")
         flags["new"] = "before"
         assert flags["new"] == "before"

@@ -27,7 +27,7 @@ from coordlib.errors import (
     VersionConflict,
 )
 from coordlib.types import Appended
-from tests.support.clusters import Trio
+from tests.support.clusters import ThreeMembers
 from tests.support.programs import in_threads
 
 
@@ -335,11 +335,11 @@ async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster) -
         assert (await anext(subscription)).position == 1
 
 
-def test_clients_and_members_read_the_same(trio: Trio) -> None:
+def test_clients_and_members_read_the_same(three_members: ThreeMembers) -> None:
     """From the files of whichever member they are connected to."""
-    with trio.connect() as client:
+    with three_members.connect() as client:
         client.stream("order-1").append([Placed("a" * 1000)] * 600)
-        for node in (client, *trio.nodes.values()):
+        for node in (client, *three_members.nodes.values()):
             assert len(list(node.stream("order-1").read())) == 600
             assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
 

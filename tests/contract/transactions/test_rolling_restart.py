@@ -13,7 +13,7 @@ import pytest
 
 import coordlib
 from tests.support.programs import service_of, until
-from tests.support.remote_members import Fleet
+from tests.support.remote_members import RemoteMembers
 from tests.support.resources import Store
 
 STOPS = 2
@@ -23,7 +23,7 @@ CALLERS = 12
 @pytest.mark.slow
 def test_graceful_stops_of_the_leader_fail_no_call(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        fleet = stack.enter_context(Fleet(str(tmp_path)))
+        fleet = stack.enter_context(RemoteMembers(str(tmp_path)))
         endpoints = list(fleet.endpoints.values())
         host, middle, caller = clients = [
             stack.enter_context(coordlib.connect(endpoints, cluster="bench", secret=fleet.secret))

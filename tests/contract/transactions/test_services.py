@@ -30,7 +30,7 @@ from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
-from tests.support.clusters import Trio
+from tests.support.clusters import ThreeMembers
 from tests.support.resources import OnePhaseStore, Store
 
 pytestmark = pytest.mark.usefixtures("patient")
@@ -523,14 +523,16 @@ def test_a_cluster_named_local_has_a_journal_on_disk() -> None:
 
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
-def test_services_of_other_processes_take_part(make_trio: Callable[..., Trio], tmp_path: Path) -> None:
+def test_services_of_other_processes_take_part(
+    start_three_members: Callable[..., ThreeMembers], tmp_path: Path
+) -> None:
     """Hosted by a member and by a client, called by another member. The client keeps its promise over a restart."""
-    trio = make_trio()
-    host, caller = trio.nodes["n1"], trio.nodes["n2"]
+    three_members = start_three_members()
+    host, caller = three_members.nodes["n1"], three_members.nodes["n2"]
     shelf = Shelf(host)
     host.participant("shelf")(shelf)
     host.host_services()
-    with trio.connect(name="till") as client:
+    with three_members.connect(name="till") as client:
         client.host_services()
         with pytest.raises(ConfigError, match="directory"):
             client.participant("till")(Shelf(client))
@@ -549,10 +551,10 @@ def test_services_of_other_processes_take_part(make_trio: Callable[..., Trio], t
 
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
-def test_a_dead_replica_is_skipped(make_trio: Callable[..., Trio]) -> None:
+def test_a_dead_replica_is_skipped(start_three_members: Callable[..., ThreeMembers]) -> None:
     """It stays registered until its session ends. The call was certainly not delivered, so another replica gets it."""
-    trio = make_trio()
-    caller, host, ghost = trio.nodes.values()
+    three_members = start_three_members()
+    caller, host, ghost = three_members.nodes.values()
     shelf = Shelf(host, pieces=50)
     host.participant("shelf")(shelf)
     host.host_services()

@@ -75,7 +75,7 @@ from tests.support.crash_points.deployment import (
     SEARCH_EVERY_MS,
     TIMEOUT_SECONDS,
     Bounds,
-    Stage,
+    Deployment,
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(170)]
@@ -85,46 +85,46 @@ BOTH = [pytest.param(EVERYWHERE, id="postgresql"), pytest.param(WITH_MARIADB, id
 
 
 @pytest.fixture(scope="module")
-def stage(
+def deployment(
     postgresql_server: PostgreSQLServer,
     mariadb_server: MariaDBServer,
     tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[Stage]:
+) -> Iterator[Deployment]:
     with pytest.MonkeyPatch.context() as patch:
         for name in ("SEARCH_EVERY_MS", "SEARCH_AGAIN_MS"):
             patch.setattr(agent, name, SEARCH_EVERY_MS)
         directory = tmp_path_factory.mktemp("failures")
-        with Stage(
+        with Deployment(
             postgresql_server,
             directory,
             "failures",
             mariadb=mariadb_server,
             program="tests.support.crash_points.member",
-        ) as stage:
-            yield stage
+        ) as deployment:
+            yield deployment
 
 
-def book(stage: Stage, number: str, places: list[str], timeout: float = 30.0) -> None:
+def book(deployment: Deployment, number: str, places: list[str], timeout: float = 30.0) -> None:
     """Make a transfer in this process."""
-    stage.all_ready()
-    with stage.cluster.transaction(timeout=timeout) as tx:
+    deployment.all_ready()
+    with deployment.cluster.transaction(timeout=timeout) as tx:
         for place, change in shares(places).items():
             if place == "map":
-                stage.cluster.map("transfers")[number] = change
+                deployment.cluster.map("transfers")[number] = change
             elif place == "vault":
-                stage.cluster.service("vault").book(number, change)
+                deployment.cluster.service("vault").book(number, change)
             else:
-                cursor = tx.enlist(stage.resources[place]).cursor()
+                cursor = tx.enlist(deployment.resources[place]).cursor()
                 cursor.execute("INSERT INTO transfers VALUES (%s, %s)", (number, change))
 
 
 # -- the initiator
 
 
-def test_initiator_dies_before_any_prepare(stage: Stage) -> None:
+def test_initiator_dies_before_any_prepare(deployment: Deployment) -> None:
     """Databases roll back when its connections close, and the service at its timeout at the latest."""
-    stage.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).died()
-    stage.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.look + Bounds.answer)
+    deployment.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).died()
+    deployment.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.look + Bounds.answer)
 
 
 @pytest.mark.parametrize(
@@ -135,85 +135,85 @@ def test_initiator_dies_before_any_prepare(stage: Stage) -> None:
         pytest.param("after-prepare", WITH_MARIADB, id="all-mariadb"),
     ],
 )
-def test_initiator_dies_before_the_decision(stage: Stage, crash: str, places: list[str]) -> None:
+def test_initiator_dies_before_the_decision(deployment: Deployment, crash: str, places: list[str]) -> None:
     """All participants roll back when its session has ended, long before the timeout."""
     number = f"r2-{crash}-{places[1]}"
-    stage.transfer(number, places, crash=crash).died()
+    deployment.transfer(number, places, crash=crash).died()
     if crash == "after-prepare":
-        assert len(stage.prepared()) == 2
-    stage.await_end(number, NOWHERE, Bounds.undecided)
+        assert len(deployment.prepared()) == 2
+    deployment.await_end(number, NOWHERE, Bounds.undecided)
 
 
-def test_a_stopped_initiator_is_aborted(stage: Stage) -> None:
+def test_a_stopped_initiator_is_aborted(deployment: Deployment) -> None:
     """Prepared participants ask for the outcome, which aborts the transaction. The initiator is told so when it goes on."""
-    initiator = stage.transfer("r3", WITH_MARIADB, pause="before-decide", timeout=TIMEOUT_SECONDS)
+    initiator = deployment.transfer("r3", WITH_MARIADB, pause="before-decide", timeout=TIMEOUT_SECONDS)
     assert initiator.said() == "waiting"
     initiator.signal(signal.SIGSTOP)
     try:
         # MariaDB ends an idle session, and with it the branch's lock, at the transaction's timeout.
-        stage.await_end("r3", NOWHERE, TIMEOUT_SECONDS + Bounds.undecided)
+        deployment.await_end("r3", NOWHERE, TIMEOUT_SECONDS + Bounds.undecided)
     finally:
         initiator.signal(signal.SIGCONT)
     initiator.go_on()
     assert initiator.said() == "aborted resolved"
-    stage.await_end("r3", NOWHERE, Bounds.told)
-    stage.rest(initiator)
+    deployment.await_end("r3", NOWHERE, Bounds.told)
+    deployment.rest(initiator)
 
 
 @pytest.mark.parametrize("places", BOTH)
-def test_initiator_dies_after_the_decision(stage: Stage, places: list[str]) -> None:
+def test_initiator_dies_after_the_decision(deployment: Deployment, places: list[str]) -> None:
     """Others commit the prepared branches: the service asks for the outcome, this process searches the databases."""
-    stage.transfer(f"r5-{places[1]}", places, crash="after-decide").died()
-    stage.await_end(f"r5-{places[1]}", places, Bounds.decided)
+    deployment.transfer(f"r5-{places[1]}", places, crash="after-decide").died()
+    deployment.await_end(f"r5-{places[1]}", places, Bounds.decided)
 
 
 # -- the service
 
 
-def test_service_dies_before_its_vote(stage: Stage) -> None:
+def test_service_dies_before_its_vote(deployment: Deployment) -> None:
     """The transaction is aborted."""
-    host = stage.host("host-called")
-    initiator = stage.transfer("r6", timeout=TIMEOUT_SECONDS)
+    host = deployment.host("host-called")
+    initiator = deployment.transfer("r6", timeout=TIMEOUT_SECONDS)
     host.died()
     assert initiator.said().split()[0] in ("ServiceUnreachable", "aborted")
-    stage.await_end("r6", NOWHERE, Bounds.told)
-    stage.rest(initiator)
+    deployment.await_end("r6", NOWHERE, Bounds.told)
+    deployment.rest(initiator)
 
 
-def test_service_dies_with_its_vote(stage: Stage) -> None:
+def test_service_dies_with_its_vote(deployment: Deployment) -> None:
     """It has prepared, but its vote is lost: aborted. After its restart it asks, and rolls back."""
-    host = stage.host("host-promised")
-    initiator = stage.transfer("r7", timeout=TIMEOUT_SECONDS)
+    host = deployment.host("host-promised")
+    initiator = deployment.transfer("r7", timeout=TIMEOUT_SECONDS)
     host.died()
     assert initiator.said() == "aborted vote-no"
-    stage.host()
-    stage.await_end("r7", NOWHERE, Bounds.decided)
-    stage.rest(initiator)
+    deployment.host()
+    deployment.await_end("r7", NOWHERE, Bounds.decided)
+    deployment.rest(initiator)
 
 
-def test_service_dies_after_its_vote_and_stays_down(stage: Stage) -> None:
+def test_service_dies_after_its_vote_and_stays_down(deployment: Deployment) -> None:
     """The others commit. Its branch stays pending until it is back."""
-    host = stage.host("host-told")
-    initiator = stage.transfer("r8")
+    host = deployment.host("host-told")
+    initiator = deployment.transfer("r8")
     host.died()
     assert initiator.said() == "committed"
-    stage.until(lambda: not stage.prepared(), Bounds.decided)
-    assert stage.found("r8") == ["first", "second", "map"]
-    assert len(stage.pending()) == 1
-    stage.host()
-    stage.await_end("r8", EVERYWHERE, Bounds.decided)
-    stage.rest(initiator)
+    deployment.until(lambda: not deployment.prepared(), Bounds.decided)
+    assert deployment.found("r8") == ["first", "second", "map"]
+    assert len(deployment.pending()) == 1
+    deployment.host()
+    deployment.await_end("r8", EVERYWHERE, Bounds.decided)
+    deployment.rest(initiator)
 
 
-def test_service_dies_after_it_has_finished(stage: Stage) -> None:
+def test_service_dies_after_it_has_finished(deployment: Deployment) -> None:
     """Its reply is lost. After its restart nothing is left to do, and the log forgets the branch."""
-    host = stage.host("host-finished")
-    initiator = stage.transfer("r9")
+    host = deployment.host("host-finished")
+    initiator = deployment.transfer("r9")
     host.died()
     assert initiator.said() == "committed"
-    stage.host()
-    stage.await_end("r9", EVERYWHERE, Bounds.told + 2 * agent.SEARCH_EVERY_MS / 1000)
-    stage.rest(initiator)
+    deployment.host()
+    deployment.await_end("r9", EVERYWHERE, Bounds.told + 2 * agent.SEARCH_EVERY_MS / 1000)
+    deployment.rest(initiator)
 
 
 # -- a database's server
@@ -257,48 +257,50 @@ def strike_once(
     return struck
 
 
-def test_database_server_dies_with_its_vote(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_database_server_dies_with_its_vote(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     """The branch is still prepared after the restart, but the vote is lost: aborted, and rolled back."""
-    server = stage.databases["first"].server
+    server = deployment.databases["first"].server
     promised: list[str] = []
 
     def strike(branch: Any) -> None:
-        promised.extend(stage.databases[branch.resource.name].prepared())
+        promised.extend(deployment.databases[branch.resource.name].prepared())
         server.kill()
         raise psycopg.OperationalError("the reply was lost")
 
     strike_once(monkeypatch, [(PostgreSQLBranch, "_prepare_gen")], strike, is_after=True)
     with pytest.raises(TransactionAborted) as caught:
-        book(stage, "r7-server", EVERYWHERE)
+        book(deployment, "r7-server", EVERYWHERE)
     assert caught.value.reason == "vote-no"
     assert len(promised) == 1
     server.start()
-    stage.await_end("r7-server", NOWHERE, Bounds.told)
+    deployment.await_end("r7-server", NOWHERE, Bounds.told)
 
 
 @pytest.mark.parametrize("other", ["second", "third"])
 def test_database_server_dies_after_its_vote(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, other: str
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, other: str
 ) -> None:
     """The caller is told "committed". The branch is still prepared after the restart, and is committed."""
     number, places = f"r18-{other}", ["first", other, "map"]
     kind, name = (PostgreSQLBranch, "_commit_gen") if other == "second" else (MariaDBBranch, "commit")
-    server = stage.databases[other].server
+    server = deployment.databases[other].server
     struck = strike_once(monkeypatch, [(kind, name)], lambda branch: server.kill(), is_after=False)
-    book(stage, number, places)
+    book(deployment, number, places)
     assert struck
     server.start()
-    stage.await_end(number, places, Bounds.told)
+    deployment.await_end(number, places, Bounds.told)
 
 
-def test_server_dies_during_a_one_phase_commit(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_dies_during_a_one_phase_commit(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The caller cannot know whether the server received the COMMIT."""
-    server = stage.databases["first"].server
+    server = deployment.databases["first"].server
     kind = (PostgreSQLBranch, "_commit_unprepared_gen")
     strike_once(monkeypatch, [kind], lambda branch: server.restart(), is_after=False)
     with pytest.raises(TransactionOutcomeUnknown):
-        book(stage, "r15-server", ["first"])
-    stage.await_end("r15-server", NOWHERE, Bounds.told)
+        book(deployment, "r15-server", ["first"])
+    deployment.await_end("r15-server", NOWHERE, Bounds.told)
 
 
 # -- administrators
@@ -315,7 +317,7 @@ def before_the_decision(monkeypatch: pytest.MonkeyPatch, act: Callable[[bytes], 
     monkeypatch.setattr(commit, "_decide_body", decide)
 
 
-def roll_back_by_hand(stage: Stage, branches: list[MariaDBBranch]) -> None:
+def roll_back_by_hand(deployment: Deployment, branches: list[MariaDBBranch]) -> None:
     """
     Roll back a MariaDB branch as an administrator.
 
@@ -324,7 +326,7 @@ def roll_back_by_hand(stage: Stage, branches: list[MariaDBBranch]) -> None:
     """
     (branch,) = branches
     branch.connection._force_close()  # type: ignore[attr-defined]
-    with contextlib.closing(stage.databases["third"].resource("third")) as administrator:
+    with contextlib.closing(deployment.databases["third"].resource("third")) as administrator:
         administrator.open(branch.resource.cluster)
         (found,) = administrator.prepared()
 
@@ -334,12 +336,12 @@ def roll_back_by_hand(stage: Stage, branches: list[MariaDBBranch]) -> None:
             except ResourceBusy:
                 return False
 
-        stage.until(has_ended, Bounds.answer)
+        deployment.until(has_ended, Bounds.answer)
 
 
 @pytest.mark.parametrize("other", ["second", "third"])
 def test_an_administrator_rolls_back_a_committed_branch(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, other: str
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, other: str
 ) -> None:
     """The only way to a half-done transaction. It is noticed, raised and recorded."""
     number = f"broken-{other}"
@@ -354,25 +356,27 @@ def test_an_administrator_rolls_back_a_committed_branch(
 
     def interfere(_: bytes) -> None:
         if other == "second":
-            stage.databases["second"].end_by_hand("ROLLBACK")
+            deployment.databases["second"].end_by_hand("ROLLBACK")
         else:
-            roll_back_by_hand(stage, branches)
+            roll_back_by_hand(deployment, branches)
 
     before_the_decision(monkeypatch, interfere)
     with pytest.raises(HeuristicOutcome) as caught:
-        book(stage, number, ["first", other])
-    assert stage.found(number) == ["first"]
+        book(deployment, number, ["first", other])
+    assert deployment.found(number) == ["first"]
     assert len(caught.value.branches) == 1
-    assert stage.cluster.outcome(caught.value.gtid) == "committed"
-    stage.await_end(number, ["first"], Bounds.told)
+    assert deployment.cluster.outcome(caught.value.gtid) == "committed"
+    deployment.await_end(number, ["first"], Bounds.told)
 
 
-def test_an_administrator_commits_an_aborted_branch(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_administrator_commits_an_aborted_branch(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One database has the transfer, the others do not."""
 
     def interfere(gtid: bytes) -> None:
-        stage.databases["first"].end_by_hand("COMMIT")
-        with stage.client() as other:
+        deployment.databases["first"].end_by_hand("COMMIT")
+        with deployment.client() as other:
             other._node.run(resolve(gtid))
 
     def resolve(gtid: bytes) -> OpGen[Any]:
@@ -380,41 +384,41 @@ def test_an_administrator_commits_an_aborted_branch(stage: Stage, monkeypatch: p
 
     before_the_decision(monkeypatch, interfere)
     with pytest.raises(HeuristicOutcome) as caught:
-        book(stage, "broken-first", ["first", "second"])
-    assert stage.cluster.outcome(caught.value.gtid) == "aborted"
-    stage.await_end("broken-first", ["first"], Bounds.told)
+        book(deployment, "broken-first", ["first", "second"])
+    assert deployment.cluster.outcome(caught.value.gtid) == "aborted"
+    deployment.await_end("broken-first", ["first"], Bounds.told)
 
 
 # -- the cluster
 
 
 @pytest.mark.parametrize("moment", ["proposed", "committed"])
-def test_leader_dies_with_a_decision(stage: Stage, moment: str) -> None:
+def test_leader_dies_with_a_decision(deployment: Deployment, moment: str) -> None:
     """
     Before it has sent the entry to anybody, or after the commit and before its reply. The next leader gets the same
     request, and the outcome is the same.
     """
     number = f"r12-{moment}"
-    initiator = stage.transfer(number, pause="before-decide")
+    initiator = deployment.transfer(number, pause="before-decide")
     assert initiator.said() == "waiting"
-    stage.all_ready()
-    leader = stage.fleet.leader()
+    deployment.all_ready()
+    leader = deployment.fleet.leader()
     leader.do("arm", moment=moment)
     initiator.go_on()
     assert initiator.said() == "committed"
     assert leader.kill() == -signal.SIGKILL  # it has killed itself
-    (last,) = [line for line in stage.fleet.logs()[leader.name].splitlines() if line.startswith("died:")]
+    (last,) = [line for line in deployment.fleet.logs()[leader.name].splitlines() if line.startswith("died:")]
     index, committed = (int(word.strip(",")) for word in (last.split()[4], last.split()[6]))
     assert f"decision {moment}" in last
     assert (committed >= index) == (moment == "committed")
-    stage.await_end(number, EVERYWHERE, Bounds.told)
-    stage.fleet.restart(leader.name)
-    stage.rest(initiator)
+    deployment.await_end(number, EVERYWHERE, Bounds.told)
+    deployment.fleet.restart(leader.name)
+    deployment.rest(initiator)
 
 
-def test_leader_dies_at_any_moment(stage: Stage) -> None:
+def test_leader_dies_at_any_moment(deployment: Deployment) -> None:
     """During one transfer after another. Each is whole, and ends as its caller was told."""
-    leader = stage.fleet.leader()
+    leader = deployment.fleet.leader()
     killer = threading.Timer(0.3, leader.kill)
     outcomes: dict[str, list[str]] = {}
     places = ["first", "second", "map"]
@@ -422,48 +426,54 @@ def test_leader_dies_at_any_moment(stage: Stage) -> None:
     while killer.is_alive() or len(outcomes) < 20:
         number = f"r13-{len(outcomes)}"
         try:
-            book(stage, number, places, timeout=20.0)
+            book(deployment, number, places, timeout=20.0)
             outcomes[number] = places
         except TransactionAborted:
             outcomes[number] = NOWHERE
     killer.join()
-    stage.await_ends(outcomes, Bounds.told)
+    deployment.await_ends(outcomes, Bounds.told)
     assert places in outcomes.values()
-    stage.fleet.restart(leader.name)
+    deployment.fleet.restart(leader.name)
 
 
-def test_the_quorum_is_lost_before_the_decision(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_quorum_is_lost_before_the_decision(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Prepared participants wait. When the quorum is back, the transfer has one outcome everywhere."""
-    victims = sorted(stage.fleet.members)[:2]
+    victims = sorted(deployment.fleet.members)[:2]
 
     def outage(_: bytes) -> None:
-        assert len(stage.prepared()) == 2
+        assert len(deployment.prepared()) == 2
         for name in victims:
-            stage.fleet.members[name].kill()
+            deployment.fleet.members[name].kill()
 
     before_the_decision(monkeypatch, outage)
     outcome = "committed"
     try:
-        book(stage, "r14", ["first", "second", "vault"], timeout=TIMEOUT_SECONDS)
+        book(deployment, "r14", ["first", "second", "vault"], timeout=TIMEOUT_SECONDS)
     except CoordError as error:
         outcome = type(error).__name__
     # Without a quorum nothing is decided, and prepared branches wait.
     assert outcome == "TransactionOutcomeUnknown"
-    assert len(stage.prepared()) == 2
+    assert len(deployment.prepared()) == 2
     for name in victims:
-        stage.fleet.restart(name, is_waited_for=False)
+        deployment.fleet.restart(name, is_waited_for=False)
     for name in victims:
-        stage.fleet.members[name].reply()
-    stage.until(lambda: not stage.prepared() and not stage.pending(), Bounds.told + Bounds.decided)
-    found = stage.found("r14")
+        deployment.fleet.members[name].reply()
+    deployment.until(
+        lambda: not deployment.prepared() and not deployment.pending(), Bounds.told + Bounds.decided
+    )
+    found = deployment.found("r14")
     assert found in (NOWHERE, ["first", "second", "vault"])
-    stage.await_end("r14", found, Bounds.decided)
+    deployment.await_end("r14", found, Bounds.decided)
 
 
 # -- the application
 
 
-def test_messages_come_again_in_another_order(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_messages_come_again_in_another_order(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """All messages to a service are sent again, backwards, after the transaction's end. Nothing happens."""
     sent: list[Request] = []
     original = RemoteParticipant._step
@@ -473,12 +483,12 @@ def test_messages_come_again_in_another_order(stage: Stage, monkeypatch: pytest.
         return sent[-1]
 
     monkeypatch.setattr(RemoteParticipant, "_step", noted)
-    book(stage, "r17-committed", EVERYWHERE)
-    with pytest.raises(ZeroDivisionError), stage.cluster.transaction(timeout=30):
-        stage.cluster.service("vault").book("r17-aborted", 1)
+    book(deployment, "r17-committed", EVERYWHERE)
+    with pytest.raises(ZeroDivisionError), deployment.cluster.transaction(timeout=30):
+        deployment.cluster.service("vault").book("r17-aborted", 1)
         raise ZeroDivisionError
     monkeypatch.undo()
-    stage.await_end("r17-committed", EVERYWHERE, Bounds.told)
+    deployment.await_end("r17-committed", EVERYWHERE, Bounds.told)
     sent = list({step.body: step for step in sent}.values())  # a step is repeated if its answer is late
     calls = [decode_service_call(step.body) for step in sent]
     begun = {
@@ -491,7 +501,7 @@ def test_messages_come_again_in_another_order(stage: Stage, monkeypatch: pytest.
         late = Request(step.kind, step.body, monotonic_ms() + 10_000, target=step.target)
         return decode_service_reply((yield late)).status
 
-    told = [stage.cluster._node.run(again(step)) for step in [*reversed(sent), *sent]]
+    told = [deployment.cluster._node.run(again(step)) for step in [*reversed(sent), *sent]]
     answers = [
         Status.ENDED,
         Status.ENDED,
@@ -500,46 +510,46 @@ def test_messages_come_again_in_another_order(stage: Stage, monkeypatch: pytest.
         Status.REFUSED,
     ]  # the first call of all
     assert told == [*answers, *reversed(answers)]
-    stage.await_end("r17-committed", EVERYWHERE, Bounds.told)
-    stage.await_end("r17-aborted", NOWHERE, Bounds.told)
+    deployment.await_end("r17-committed", EVERYWHERE, Bounds.told)
+    deployment.await_end("r17-aborted", NOWHERE, Bounds.told)
 
 
-def test_an_ignored_error_is_a_vote_of_no(stage: Stage) -> None:
+def test_an_ignored_error_is_a_vote_of_no(deployment: Deployment) -> None:
     """The application caught the error and went on."""
-    initiator = stage.transfer("r19", does="ignore-error")
+    initiator = deployment.transfer("r19", does="ignore-error")
     assert initiator.said() == "aborted vote-no"
-    stage.await_end("r19", NOWHERE, Bounds.told)
-    stage.rest(initiator)
+    deployment.await_end("r19", NOWHERE, Bounds.told)
+    deployment.rest(initiator)
 
 
-def test_a_forked_child_is_not_in_the_transaction(stage: Stage) -> None:
+def test_a_forked_child_is_not_in_the_transaction(deployment: Deployment) -> None:
     """All its calls are refused. Its end does not end the parent's transaction, which commits."""
-    initiator = stage.transfer("r20", does="fork")
+    initiator = deployment.transfer("r20", does="fork")
     assert initiator.said() == "committed"
-    stage.await_end("r20", EVERYWHERE, Bounds.told)
-    stage.rest(initiator)
+    deployment.await_end("r20", EVERYWHERE, Bounds.told)
+    deployment.rest(initiator)
 
 
-def test_clocks_jump(stage: Stage) -> None:
+def test_clocks_jump(deployment: Deployment) -> None:
     """No wall clock aborts a transaction: not one, and not a quorum of them, which moves the date."""
-    initiator = stage.transfer("r21-one", pause="before-decide")
+    initiator = deployment.transfer("r21-one", pause="before-decide")
     assert initiator.said() == "waiting"
-    stage.fleet.leader().do("jump", ms=3_600_000)
+    deployment.fleet.leader().do("jump", ms=3_600_000)
     initiator.go_on()
     assert initiator.said() == "committed"
-    stage.await_end("r21-one", EVERYWHERE, Bounds.told)
-    stage.rest(initiator)
-    initiator = stage.transfer("r21-all", pause="before-decide")
+    deployment.await_end("r21-one", EVERYWHERE, Bounds.told)
+    deployment.rest(initiator)
+    initiator = deployment.transfer("r21-all", pause="before-decide")
     assert initiator.said() == "waiting"
-    for member in stage.fleet.members.values():
+    for member in deployment.fleet.members.values():
         member.do("jump", ms=3_600_000)
-    stage.until(lambda: stage.date_ms() > wall_ms() + 3_000_000, Bounds.answer)
+    deployment.until(lambda: deployment.date_ms() > wall_ms() + 3_000_000, Bounds.answer)
     initiator.go_on()
     assert initiator.said() == "committed"
-    stage.await_end("r21-all", EVERYWHERE, Bounds.told)
-    for member in stage.fleet.members.values():
+    deployment.await_end("r21-all", EVERYWHERE, Bounds.told)
+    for member in deployment.fleet.members.values():
         member.do("jump", ms=-3_600_000)
-    stage.rest(initiator)
-    initiator = stage.transfer("r21-back")
+    deployment.rest(initiator)
+    initiator = deployment.transfer("r21-back")
     assert initiator.said() == "committed"
-    stage.await_end("r21-back", EVERYWHERE, Bounds.told)
+    deployment.await_end("r21-back", EVERYWHERE, Bounds.told)

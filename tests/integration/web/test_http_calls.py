@@ -26,7 +26,7 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independen
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from coordlib.txn.exports import CalleeVote, Header, seal, unseal
-from tests.support.clusters import Trio
+from tests.support.clusters import ThreeMembers
 from tests.support.databases import Postgres
 from tests.support.programs import until
 from tests.support.resources import Store
@@ -244,9 +244,9 @@ def through_nginx(directory: Path, *replicas: str) -> Iterator[httpx.Client]:
 
 
 def test_two_replicas_take_part_behind_nginx_with_a_stripped_prefix(
-    trio: Trio, postgres: Postgres, tmp_path: Path
+    three_members: ThreeMembers, postgres: Postgres, tmp_path: Path
 ) -> None:
-    caller, *hosts = trio.nodes.values()
+    caller, *hosts = three_members.nodes.values()
     one, other = (Shop(host, postgres) for host in hosts)
     with (
         serving(one.app) as first,

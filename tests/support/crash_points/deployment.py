@@ -34,9 +34,9 @@ from coordlib.machine.transactions import Transactions
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.txn import recovery, service_branches
 from coordlib.wire.messages import RequestKind
-from tests.support.remote_members import Fleet, Links
+from tests.support.remote_members import Links, RemoteMembers
 
-__all__ = ["EVERYWHERE", "NOWHERE", "TIMEOUT_SECONDS", "Bounds", "Process", "Stage"]
+__all__ = ["EVERYWHERE", "NOWHERE", "TIMEOUT_SECONDS", "Bounds", "Deployment", "Process"]
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 SESSION_TTL_SECONDS: Final = 4.0
@@ -213,7 +213,7 @@ class _MariaDBPlace:
         return MariaDB(name, is_durable=False, connect=self.connect)
 
 
-class Stage:
+class Deployment:
     """
     The members, the databases, and the processes of a test. This process has the databases registered.
 
@@ -235,7 +235,7 @@ class Stage:
     ) -> None:
         self.directory = directory
         self.links = links
-        # Two test workers may build the stage of the same module on the same servers.
+        # Two test workers may build the deployment of the same module on the same servers.
         name = f"{name}-{next(_numbers)}"
         self.databases: dict[str, Any] = {
             place: _PostgreSQLPlace(server, f"{name}-{place}") for place in ("first", "second")
@@ -247,11 +247,13 @@ class Stage:
         self._host: Process | None = None
         self._ended: dict[str, list[str]] = {}
         patched: dict[str, Any] = {"program": program, "isolation": "thread"} if program else {}
-        self.fleet = Fleet(str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, links=links, **patched)
+        self.fleet = RemoteMembers(
+            str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, links=links, **patched
+        )
         self.cluster = self.client()
         self.resources: dict[str, Any] = {}
 
-    def __enter__(self) -> Stage:
+    def __enter__(self) -> Deployment:
         self.fleet.__enter__()
         try:
             self._idle.append(self._start("initiator"))

@@ -29,7 +29,7 @@ X, Y = ("db", "a", b"x"), ("files", "b", b"y")
 EVENTS = [(b"%016d" % number, "Placed", b"data", b"") for number in range(3)]
 
 
-class Stage(Driver):
+class PopulatedMachine(Driver):
     """A machine with a record for every command to change. Its log is always the same."""
 
     def __init__(self) -> None:
@@ -74,7 +74,7 @@ class Stage(Driver):
         self.apply(session, command, acknowledged=sequence)
 
 
-Situation: TypeAlias = Callable[[Stage], tuple[int, bytes]]
+Situation: TypeAlias = Callable[[PopulatedMachine], tuple[int, bytes]]
 
 SITUATIONS: dict[str, Situation] = {
     "a session opens": lambda s: (0, Sessions.open.encode(b"n" * 16, TTL_MS, "new")),
@@ -202,10 +202,10 @@ def test_every_command_has_a_situation() -> None:
     """
     seen = set()
     for name, situation in SITUATIONS.items():
-        stage = Stage()
-        session, command = situation(stage)
+        populated = PopulatedMachine()
+        session, command = situation(populated)
         seen.add(decode(command)[0])
-        assert decode_reply(stage.apply(session, command).reply) is not None, name
+        assert decode_reply(populated.apply(session, command).reply) is not None, name
     assert seen == set(COMMANDS)
 
 
@@ -216,20 +216,20 @@ def test_a_snapshot_is_of_its_moment_whatever_is_applied(situation: str, share: 
     Two open snapshots keep their content, restored machines catch up with the live one, and snapshots do not
     change it.
     """
-    stage, other = Stage(), Stage()
+    populated, other = PopulatedMachine(), PopulatedMachine()
     names = list(SITUATIONS)
     snapshots = []
     for name in (situation, names[(names.index(situation) + 1) % len(names)]):
-        snapshots.append(OpenSnapshot(stage.machine, share))
-        for each in (stage, other):
+        snapshots.append(OpenSnapshot(populated.machine, share))
+        for each in (populated, other):
             each.play(name)
     for taken in snapshots:
         data = taken.read()
         assert taken.expected == data
         restored = restore(data)
-        for index, entry in stage.log:
+        for index, entry in populated.log:
             if index > restored.applied_index:
                 restored.apply(index, entry)
         restored.check_invariants()
-        assert stage.machine.digest() == restored.digest()
-    assert stage.machine.digest() == other.machine.digest()
+        assert populated.machine.digest() == restored.digest()
+    assert populated.machine.digest() == other.machine.digest()

@@ -63,7 +63,7 @@ def of_term(term: int, message: RaftMessage) -> RaftMessage:
     return message._replace(**changes)
 
 
-class Trio:
+class ReelectedLeader:
     """Three members and a network. With `late_term`, an old twin of each message arrives before and after it."""
 
     def __init__(self) -> None:
@@ -135,36 +135,36 @@ def test_a_second_leadership_ignores_messages_of_the_first(late_term: int) -> No
 
     The twin must have no effect. Each kind of message has an effect at least once, so its twin could do harm.
     """
-    trio = Trio()
-    a, b = trio.nodes["a"], trio.nodes["b"]
+    group = ReelectedLeader()
+    a, b = group.nodes["a"], group.nodes["b"]
     a.campaign()
-    trio.settle()
+    group.settle()
     a.propose(b"first")
-    trio.settle()
+    group.settle()
     assert a.transfer_leadership("b")
-    trio.settle()
-    trio.away = "c"
+    group.settle()
+    group.away = "c"
     b.propose(b"second")
-    trio.settle()
+    group.settle()
     a.compact(a.commit_index, 0)
-    trio.wait(400)
+    group.wait(400)
     assert (a.term, a.leader, b.term, b.leader) == (2, "b", 2, "b")
 
-    trio.away = "b"
-    trio.late_term = late_term
+    group.away = "b"
+    group.late_term = late_term
     a.campaign()
-    trio.settle()
+    group.settle()
     assert (a.term, a.leader) == (3, "a")
     assert ProgressState.SNAPSHOT is a.progress["c"].state
     snapshot = a.log.snapshot
-    trio.deliver("a", "c", InstallSnapshot(3, snapshot))
+    group.deliver("a", "c", InstallSnapshot(3, snapshot))
     a.report_snapshot("c", SnapshotStatus(snapshot.index, True))
-    trio.away = ""
+    group.away = ""
     a.propose(b"third")
     a.request_read("read")
-    trio.settle()
-    assert "read" in trio.reads
+    group.settle()
+    assert "read" in group.reads
     assert a.transfer_leadership("c")
-    trio.settle()
+    group.settle()
     assert (a.term, a.leader) == (4, "c")
-    assert trio.effective == KINDS
+    assert group.effective == KINDS

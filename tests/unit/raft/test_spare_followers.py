@@ -14,7 +14,7 @@ BATCH_TICKS = 20
 HEDGE_TICKS = 4
 
 
-class Trio:
+class RaftGroup:
     """A leader "a". Unless they have `delays`, its follower "b" always answers before "c"."""
 
     def __init__(self, **config: Any) -> None:
@@ -63,100 +63,100 @@ class Trio:
 
 
 def test_no_write_waits_for_a_batch() -> None:
-    trio = Trio()
-    trio.heard.clear()
-    assert not any(trio.write() for _ in range(100))
-    assert len(trio.heard) <= 100 // BATCH_TICKS + 2
+    group = RaftGroup()
+    group.heard.clear()
+    assert not any(group.write() for _ in range(100))
+    assert len(group.heard) <= 100 // BATCH_TICKS + 2
     for _ in range(BATCH_TICKS):
-        trio.tick()
-    assert trio.leader.last_index == trio.nodes["c"].last_index
+        group.tick()
+    assert group.leader.last_index == group.nodes["c"].last_index
 
 
 def test_a_spare_follower_replaces_one_that_stalls() -> None:
     """Only one write is late, and it does not wait for the batch."""
-    trio = Trio()
-    trio.write()
-    del trio.nodes["b"]
-    assert trio.write() == HEDGE_TICKS
-    assert not any(trio.write() for _ in range(20))
+    group = RaftGroup()
+    group.write()
+    del group.nodes["b"]
+    assert group.write() == HEDGE_TICKS
+    assert not any(group.write() for _ in range(20))
 
 
 @pytest.mark.parametrize("pause", [0, 1, 4, 30])
 def test_the_faster_follower_takes_over_again_after_a_hiccup(pause: int) -> None:
-    trio = Trio()
-    trio.delays.update(b=2 * BATCH_TICKS, c=3)
-    while trio.leader.now < 50 * BATCH_TICKS:
-        trio.write()
-    assert trio.write() == 3
-    trio.delays["b"], recovered_at = 1, trio.leader.now
-    while trio.leader.now < recovered_at + 8 * BATCH_TICKS:
-        trio.write()
+    group = RaftGroup()
+    group.delays.update(b=2 * BATCH_TICKS, c=3)
+    while group.leader.now < 50 * BATCH_TICKS:
+        group.write()
+    assert group.write() == 3
+    group.delays["b"], recovered_at = 1, group.leader.now
+    while group.leader.now < recovered_at + 8 * BATCH_TICKS:
+        group.write()
         for _ in range(pause):
-            trio.tick()
-    assert {trio.write() for _ in range(100)} == {1}
+            group.tick()
+    assert {group.write() for _ in range(100)} == {1}
 
 
 def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
-    trio = Trio()
-    trio.nodes["c"].wants_commits = True
+    group = RaftGroup()
+    group.nodes["c"].wants_commits = True
     for _ in range(BATCH_TICKS + 2):
-        trio.write()
+        group.write()
     for _ in range(20):
-        trio.write()
-        assert trio.leader.commit_index == trio.nodes["c"].commit_index
+        group.write()
+        assert group.leader.commit_index == group.nodes["c"].commit_index
 
 
 def test_the_time_of_a_batch_counts_from_its_first_entry() -> None:
     """So the spare follower is not woken together with the others, even after a pause."""
-    trio = Trio()
+    group = RaftGroup()
     for _ in range(3 * BATCH_TICKS):
-        trio.tick()
-    trio.write()
+        group.tick()
+    group.write()
     for _ in range(BATCH_TICKS):
-        assert trio.nodes["c"].last_index < trio.leader.last_index
-        trio.tick()
-    assert trio.nodes["c"].last_index == trio.leader.last_index
+        assert group.nodes["c"].last_index < group.leader.last_index
+        group.tick()
+    assert group.nodes["c"].last_index == group.leader.last_index
 
 
 def test_a_spare_follower_is_never_a_whole_batch_behind() -> None:
-    trio = Trio(spare_batch_entries=5)
+    group = RaftGroup(spare_batch_entries=5)
     for _ in range(30):
-        trio.write()
-        assert trio.leader.last_index - trio.nodes["c"].last_index < 5
+        group.write()
+        assert group.leader.last_index - group.nodes["c"].last_index < 5
 
 
 def test_a_spare_follower_catches_up_at_once_when_it_gets_a_watch() -> None:
-    trio = Trio()
-    trio.write()
-    trio.nodes["c"].wants_commits = True
-    trio.deliver()
-    assert trio.nodes["c"].commit_index == trio.leader.last_index
+    group = RaftGroup()
+    group.write()
+    group.nodes["c"].wants_commits = True
+    group.deliver()
+    assert group.nodes["c"].commit_index == group.leader.last_index
 
 
 def test_a_transfer_of_the_leadership_does_not_wait_for_a_batch() -> None:
-    trio = Trio()
-    trio.write()
-    trio.leader.transfer_leadership("c")
-    trio.deliver()
-    assert trio.nodes["c"].is_leader
+    group = RaftGroup()
+    group.write()
+    group.leader.transfer_leadership("c")
+    group.deliver()
+    assert group.nodes["c"].is_leader
 
 
 def test_followers_without_watches_learn_of_a_commit_within_two_heartbeats() -> None:
-    trio = Trio(heartbeat_ticks=BATCH_TICKS, idle_heartbeat_ticks=2 * BATCH_TICKS)
+    group = RaftGroup(heartbeat_ticks=BATCH_TICKS, idle_heartbeat_ticks=2 * BATCH_TICKS)
     for pause in range(2 * BATCH_TICKS, 5 * BATCH_TICKS):
-        trio.write()
+        group.write()
         for tick in range(1, pause + 1):
-            trio.tick()
+            group.tick()
             if tick == 2 * BATCH_TICKS:
-                assert {node.commit_index for node in trio.nodes.values()} == {trio.leader.last_index}
+                assert {node.commit_index for node in group.nodes.values()} == {group.leader.last_index}
 
 
 def test_no_follower_waits_longer_than_the_idle_interval() -> None:
     """A write comes at every moment of an interval."""
-    trio = Trio(heartbeat_ticks=5, idle_heartbeat_ticks=10)
+    group = RaftGroup(heartbeat_ticks=5, idle_heartbeat_ticks=10)
     for pause in range(40, 60):
-        trio.write()
+        group.write()
         for _ in range(pause):
-            trio.tick()
-    gaps = [later - earlier for earlier, later in pairwise(trio.heard)]
+            group.tick()
+    gaps = [later - earlier for earlier, later in pairwise(group.heard)]
     assert max(gaps) == gaps[-1] == 10

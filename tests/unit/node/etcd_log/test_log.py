@@ -43,7 +43,7 @@ from tests.simulation.locks import acquire_gen
 from tests.support.harnesses.node import ask, client_on, run
 
 
-class Fleet(World):
+class EphemeralMembers(World):
     """Each member has a new name and a new endpoint."""
 
     etcd: SimulatedEtcd
@@ -85,8 +85,8 @@ class Fleet(World):
 
 
 @pytest.fixture
-def fleet() -> Iterator[Fleet]:
-    with Fleet() as fleet:
+def fleet() -> Iterator[EphemeralMembers]:
+    with EphemeralMembers() as fleet:
         yield fleet
 
 
@@ -96,7 +96,7 @@ def eventual(process: Any) -> _Map:
     return _Map(node, "presence", "last-writer-wins")
 
 
-def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
+def flush(fleet: EphemeralMembers, client: ClientProcess, **values: int) -> None:
     eventual(client).update(values)
     run(client, eventual(client)._flush_gen(-1))
 
@@ -104,7 +104,7 @@ def flush(fleet: Fleet, client: ClientProcess, **values: int) -> None:
 # -- members
 
 
-def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
+def test_new_members_go_on_where_the_dead_ones_stopped(fleet: EphemeralMembers) -> None:
     """A client that knows one address, as that of a Service, even keeps its lock."""
     first = fleet.launch(endpoint="memory://service")
     client = fleet.start_client("c1", ["memory://service"])
@@ -120,7 +120,7 @@ def test_new_members_go_on_where_the_dead_ones_stopped(fleet: Fleet) -> None:
     assert run(second, acquire_gen(second.application, "other", 5)).token > grant.token
 
 
-def test_a_member_that_closes_keeps_its_lease_until_its_calls_are_answered(fleet: Fleet) -> None:
+def test_a_member_that_closes_keeps_its_lease_until_its_calls_are_answered(fleet: EphemeralMembers) -> None:
     leader, _ = fleet.launch(), fleet.launch()
     host, caller = fleet.start_client("c1"), fleet.start_client("c2")
     host.set_call_handler(lambda inbound: fleet.after(8000, host.answer, inbound, CallStatus.OK, b"answer"))
@@ -135,7 +135,7 @@ def test_a_member_that_closes_keeps_its_lease_until_its_calls_are_answered(fleet
     assert leader.name not in caller.kernel.wanted_endpoints
 
 
-def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> None:
+def test_members_that_close_leave_their_data_and_nothing_else(fleet: EphemeralMembers) -> None:
     members = [fleet.launch() for _ in range(3)]
     for member in members:
         eventual(member)[member.name] = 1
@@ -146,7 +146,7 @@ def test_members_that_close_leave_their_data_and_nothing_else(fleet: Fleet) -> N
 
 
 @pytest.mark.parametrize("is_client", [False, True])
-def test_the_last_member_saves_the_writes_of_others(fleet: Fleet, is_client: bool) -> None:
+def test_the_last_member_saves_the_writes_of_others(fleet: EphemeralMembers, is_client: bool) -> None:
     leader, follower = fleet.launch(), fleet.launch()
     writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader.application
     flush(fleet, writer, ann=1)  # the leader saves the next one only after a pause
@@ -160,7 +160,7 @@ def test_the_last_member_saves_the_writes_of_others(fleet: Fleet, is_client: boo
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_flush_ends_when_etcd_has_the_writes(fleet: Fleet, count: int) -> None:
+def test_a_flush_ends_when_etcd_has_the_writes(fleet: EphemeralMembers, count: int) -> None:
     """The last member is the leader, or a follower."""
     members = [fleet.launch() for _ in range(count)]
     client = members[-1].application
@@ -172,7 +172,7 @@ def test_a_flush_ends_when_etcd_has_the_writes(fleet: Fleet, count: int) -> None
 
 
 @pytest.mark.parametrize("fault", ["down_until_ms", "full_until_ms"])
-def test_a_flush_raises_while_etcd_takes_nothing(fleet: Fleet, fault: str) -> None:
+def test_a_flush_raises_while_etcd_takes_nothing(fleet: EphemeralMembers, fault: str) -> None:
     client = [fleet.launch(), fleet.launch()][0].application
     setattr(fleet.etcd, fault, fleet.now + client.request_timeout_ms + 1000)
     with pytest.raises(CommitTimeout, match="not on a disk yet"):
@@ -180,7 +180,7 @@ def test_a_flush_raises_while_etcd_takes_nothing(fleet: Fleet, fault: str) -> No
     flush(fleet, client)
 
 
-def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet: Fleet) -> None:
+def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet: EphemeralMembers) -> None:
     member = fleet.launch()
     fleet.etcd.down_until_ms = fleet.now + 10_000
     eventual(member)["ann"] = 1
@@ -190,7 +190,7 @@ def test_a_member_that_must_close_without_etcd_reports_its_unsaved_writes(fleet:
 
 
 @pytest.mark.slow
-def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
+def test_there_may_be_more_members_than_raft_allows(fleet: EphemeralMembers) -> None:
     members = [fleet.launch() for _ in range(17)]
     fleet.close(members[0])
     records, _ = run(
@@ -199,7 +199,7 @@ def test_there_may_be_more_members_than_raft_allows(fleet: Fleet) -> None:
     assert {record[0] for record in records} == {member.name for member in members[1:]}
 
 
-def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
+def test_a_member_waits_while_another_one_has_its_name(fleet: EphemeralMembers) -> None:
     first = fleet.launch()
     client = fleet.start_client("c1", ["memory://n1", "memory://elsewhere"])
     fleet.members["n1"] = "memory://elsewhere"
@@ -212,7 +212,7 @@ def test_a_member_waits_while_another_one_has_its_name(fleet: Fleet) -> None:
     assert second.is_leader
 
 
-def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
+def test_transfers_and_priorities_choose_the_leader(fleet: EphemeralMembers) -> None:
     first, _, third = (fleet.launch() for _ in range(3))
     run(first, transfer_gen(first.application, third.name))
     assert fleet.leader is third
@@ -221,18 +221,18 @@ def test_transfers_and_priorities_choose_the_leader(fleet: Fleet) -> None:
     fleet.until(lambda: best.is_leader)
 
 
-def test_a_leader_that_reaches_only_etcd_hands_over(fleet: Fleet) -> None:
+def test_a_leader_that_reaches_only_etcd_hands_over(fleet: EphemeralMembers) -> None:
     first, second, _ = (fleet.launch() for _ in range(3))
     fleet.isolate(first.name)
     fleet.put(second, 1)
 
 
-def test_changes_of_members_are_refused_in_words(fleet: Fleet) -> None:
+def test_changes_of_members_are_refused_in_words(fleet: EphemeralMembers) -> None:
     with pytest.raises(UsageError, match="Start or stop a process"):
         ask(fleet.launch(), RequestKind.COMMAND, MemberRegistry.request.encode((), ["n1"], (), ()))
 
 
-def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
+def test_a_command_is_refused_while_an_older_member_runs(fleet: EphemeralMembers) -> None:
     leader, older = fleet.launch(), fleet.launch()
     profiles = older.kernel.profiles
     profiles.own = profiles.own._replace(
@@ -250,7 +250,7 @@ def test_a_command_is_refused_while_an_older_member_runs(fleet: Fleet) -> None:
 # -- sizes
 
 
-def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
+def test_writes_that_come_together_are_one_transaction(fleet: EphemeralMembers) -> None:
     member = fleet.launch()
     fleet.put(member, 0)  # the session is open
     revision = fleet.etcd.revision
@@ -268,7 +268,7 @@ def test_writes_that_come_together_are_one_transaction(fleet: Fleet) -> None:
     assert fleet.etcd.revision == revision + 2
 
 
-def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet: Fleet) -> None:
+def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet: EphemeralMembers) -> None:
     first, second = fleet.launch(), fleet.launch()
     fleet.put(first, b"1" * 1_000_000)
     assert max(map(len, fleet.etcd.values.values())) < 300_000
@@ -281,7 +281,7 @@ def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet:
     assert fleet.get(second) == b"1" * 1_000_000
 
 
-def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fleet) -> None:
+def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: EphemeralMembers) -> None:
     fleet.tuning = Tuning(snapshot_entries=20)
     member = fleet.launch()
     for number in range(110):
@@ -291,7 +291,7 @@ def test_etcd_keeps_two_snapshots_and_the_records_since_the_older_one(fleet: Fle
     assert fleet.get(fleet.launch()) == 109
 
 
-def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: Fleet) -> None:
+def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: EphemeralMembers) -> None:
     keyring = Keyring(fleet.etcd.keys, os.urandom)
     keyring.read(keyring.first(b"id"))
     writer, reader, backlog = Records(keyring), Records(keyring), Backlog(0, 1000)
@@ -307,7 +307,7 @@ def test_a_snapshot_may_end_in_the_middle_of_a_batch(fleet: Fleet) -> None:
 
 
 def test_a_large_state_is_not_saved_for_a_few_small_writes(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+    fleet: EphemeralMembers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordlib.node.member.group.SMALL_STATE_BYTES", 10_000)
     fleet.tuning = Tuning(snapshot_entries=20)
@@ -318,7 +318,7 @@ def test_a_large_state_is_not_saved_for_a_few_small_writes(
     assert len(fleet.stored(b"state/")) == 1
 
 
-def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> None:
+def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: EphemeralMembers) -> None:
     member = fleet.launch()
     for number in range(330):
         flush(fleet, member.application, ann=number)
@@ -327,7 +327,7 @@ def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: Fleet) -> N
     assert eventual(fleet.launch())["ann"] == 329
 
 
-def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Fleet) -> None:
+def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: EphemeralMembers) -> None:
     fleet.tuning = Tuning(eventual_memory_ms=80_000)
     member = fleet.launch()
     eventual(member).update(ann=1, bob=1)
@@ -343,7 +343,7 @@ def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Fleet
     assert dict(eventual(member)) == {"bob": 1}
 
 
-def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: Fleet) -> None:
+def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: EphemeralMembers) -> None:
     fleet.tuning = Tuning(eventual_memory_ms=4000)
     first, client = fleet.launch(), fleet.start_client("c1")
     eventual(client)["ann"] = 1
@@ -359,7 +359,7 @@ def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: Fleet)
 # -- secrets, and other writers
 
 
-def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
+def test_the_secret_changes_while_members_run(fleet: EphemeralMembers) -> None:
     old, new = generate_secret(os.urandom), generate_secret(os.urandom)
     running = fleet.launch(old)
     thief = Keyring(fleet.etcd.keys, bytes)
@@ -383,7 +383,7 @@ def test_the_secret_changes_while_members_run(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize("key", [CLUSTER, TAIL, record_key(2), b"replica"])
 @pytest.mark.parametrize("damage", ["changed", "copied", "deleted"])
-def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str) -> None:
+def test_no_member_starts_on_damaged_data(fleet: EphemeralMembers, key: bytes, damage: str) -> None:
     member = fleet.launch()
     fleet.put(member, 1)
     flush(fleet, member.application, ann=1)
@@ -400,7 +400,7 @@ def test_no_member_starts_on_damaged_data(fleet: Fleet, key: bytes, damage: str)
 @pytest.mark.parametrize(
     "key", [b"hello", LEADER, b"members/\xff", b"members/n1", b"members/n3", b"records/!", b"state/!", None]
 )
-def test_a_stray_key_stops_nothing(fleet: Fleet, key: bytes | None, value: bytes) -> None:
+def test_a_stray_key_stops_nothing(fleet: EphemeralMembers, key: bytes | None, value: bytes) -> None:
     """It comes before the cluster forms, and again while it runs. None is the key of the next record."""
 
     def write_stray() -> None:
@@ -423,7 +423,7 @@ def test_a_stray_key_stops_nothing(fleet: Fleet, key: bytes | None, value: bytes
 @pytest.mark.parametrize("value", [b"", b"hello"])
 @pytest.mark.parametrize("key", [CLUSTER, TAIL, b"replica", b"state"])
 def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
-    fleet: Fleet, key: bytes, value: bytes
+    fleet: EphemeralMembers, key: bytes, value: bytes
 ) -> None:
     leader, follower = fleet.launch(), fleet.launch()
     fleet.put(leader, 1)
@@ -437,7 +437,7 @@ def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
     fleet.put(follower, 2)
 
 
-def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: Fleet) -> None:
+def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: EphemeralMembers) -> None:
     """The write that meets the quota may still happen. Later ones are refused."""
     fleet.launch()
     client = fleet.launch().application
@@ -457,7 +457,7 @@ def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: Fleet) -> N
 
 
 @pytest.mark.parametrize("is_wiped", [True, False])
-def test_members_stop_for_good_if_etcd_loses_writes(fleet: Fleet, is_wiped: bool) -> None:
+def test_members_stop_for_good_if_etcd_loses_writes(fleet: EphemeralMembers, is_wiped: bool) -> None:
     members = [fleet.launch(), fleet.launch()]
     backup = {} if is_wiped else dict(fleet.etcd.values)
     fleet.put(members[0], 1)
@@ -467,7 +467,7 @@ def test_members_stop_for_good_if_etcd_loses_writes(fleet: Fleet, is_wiped: bool
         assert "etcd has lost acknowledged writes" in str(member.fatal)
 
 
-def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Fleet) -> None:
+def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: EphemeralMembers) -> None:
     fleet.close(fleet.launch())
     backup, witness = dict(fleet.etcd.values), fleet.launch()
     witness.pause()
@@ -479,7 +479,7 @@ def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Fleet) 
     assert "backup of etcd was restored" in str(witness.fatal)
 
 
-def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: Fleet) -> None:
+def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: EphemeralMembers) -> None:
     former = fleet.launch()
     former.pause()
     fleet.run(100)  # its last requests arrive
@@ -497,7 +497,7 @@ def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: Fleet) 
 APPEND = Streams.append.encode(b"orders", ANY, [(bytes(16), "Placed", bytes(900), b"")])
 
 
-def test_events_outlive_all_members_and_followers_drop_old_ones(fleet: Fleet) -> None:
+def test_events_outlive_all_members_and_followers_drop_old_ones(fleet: EphemeralMembers) -> None:
     fleet.tuning = Tuning(snapshot_entries=20, chunk_size_bytes=3000)
     leader, follower = fleet.launch(), fleet.launch()
     ask(leader, RequestKind.COMMAND, Streams.retain.encode(30, 0))
@@ -513,7 +513,7 @@ def test_events_outlive_all_members_and_followers_drop_old_ones(fleet: Fleet) ->
 
 @pytest.mark.parametrize(("count", "age_ms"), [(2, 0), (0, 5000)])
 def test_appends_beyond_the_limit_are_refused_until_events_are_dropped(
-    fleet: Fleet, count: int, age_ms: int
+    fleet: EphemeralMembers, count: int, age_ms: int
 ) -> None:
     fleet.tuning = Tuning(etcd_events_limit=5000)
     client = fleet.launch().application
@@ -527,7 +527,7 @@ def test_appends_beyond_the_limit_are_refused_until_events_are_dropped(
     ask(client, RequestKind.COMMAND, APPEND)
 
 
-def test_the_first_append_is_refused_while_a_member_would_lose_its_events(fleet: Fleet) -> None:
+def test_the_first_append_is_refused_while_a_member_would_lose_its_events(fleet: EphemeralMembers) -> None:
     leader, older = fleet.launch(), fleet.launch()
     profile = older.kernel.profiles.own
     features = tuple(sorted(set(profile.features) - {Feature(0, Streams.introduce.number)}))
