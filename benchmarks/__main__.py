@@ -25,7 +25,9 @@ PUBLISHED_RUNS: Final = 3
 
 
 def _python_build() -> str:
-    """Describe how this interpreter was built, because an unoptimised one slows coordlib down more than it does etcd."""
+    """
+    Describe how this interpreter was built, because an unoptimised one slows coordlib down more than it does etcd.
+    """
     arguments = sysconfig.get_config_var("CONFIG_ARGS") or ""
     if options := [option for option in ("--enable-optimizations", "--with-lto") if option in arguments]:
         return f"configured with {' '.join(options)}"
@@ -41,21 +43,15 @@ def _conditions() -> str:
         etcd = "missing"
     cores = len(os.sched_getaffinity(0))
     python = f"{platform.python_version()} ({platform.python_compiler()}, {_python_build()})"
-    return (
-        f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, etcd {etcd}."
-    )
+    return f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, etcd {etcd}."
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument(
-        "names", nargs="*", metavar="NAME", help=f"measure only these: {', '.join(MEASUREMENTS)}"
-    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"measure only these: {', '.join(MEASUREMENTS)}")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument(
-        "--quick",
-        action="store_true",
-        help="run one short round with few clients; the figures are not reliable",
+        "--quick", action="store_true", help="run one short round with few clients; the figures are not reliable"
     )
     mode.add_argument(
         "--publish",

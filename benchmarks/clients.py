@@ -27,7 +27,11 @@ SESSION_SECONDS: Final = 10
 LONG_LEASE_SECONDS: Final = 3600
 """The TTL of the single etcd lease that a client uses for all its locks. It outlasts the measurement."""
 OUTAGE_TIMEOUT_SECONDS: Final = 0.1
-"""The timeout for an etcd put during a failover. Without it, etcd waits 7 s for a put that was sent to the dead leader."""
+"""
+The timeout for an etcd put during a failover.
+
+Without it, etcd waits 7 s for a put that was sent to the dead leader.
+"""
 
 _QUEUE: Final = {"key": b"queue/", "range_end": b"queue0"}
 _names: Final = (f"lock-{os.getpid()}-{number}" for number in count())

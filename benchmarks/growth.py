@@ -1,8 +1,9 @@
 """
 Measure how a member's CPU time per lock, memory use and restart time grow with its state. Linux only.
 
-Locks are measured from the end of one snapshot to the end of a later one, so that they bear the full cost of snapshots. The
-member is then restarted shortly before its next snapshot, when its log is longest. All times are CPU times of the member.
+Locks are measured from the end of one snapshot to the end of a later one, so that they bear the full cost of snapshots.
+The member is then restarted shortly before its next snapshot, when its log is longest. All times are CPU times of the
+member.
 """
 
 from __future__ import annotations

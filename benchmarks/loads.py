@@ -113,7 +113,11 @@ def hold_in_turns(client: Any, turns: int) -> list[tuple[float, float]]:
 
 
 def hand_over_times(spans: Iterable[tuple[float, float]]) -> Figures:
-    """Return the percentiles of the gaps between the blocks of all holders. Raise RuntimeError if two blocks overlap."""
+    """
+    Return the percentiles of the gaps between the blocks of all holders.
+
+    Raise RuntimeError if two blocks overlap.
+    """
     gaps = [began - ended for (_, ended), (began, _) in pairwise(sorted(spans))]
     if min(gaps) < 0:
         raise RuntimeError("two clients held the contended lock at the same time")

@@ -251,11 +251,7 @@ _ON_LOOPBACK: Final = {
     "watch": Measurement(["From a put to its watcher"], _watch),
     "ids": Measurement(["Make an id; only etcd needs a request"], _calls(loads.in_loop, "mint"), 0.3),
     "idle": Measurement(
-        [f"CPU of 3 servers with {IDLE_CLIENTS} idle clients"],
-        _idle_clients,
-        3.4,
-        unit="%",
-        takes_turns=False,
+        [f"CPU of 3 servers with {IDLE_CLIENTS} idle clients"], _idle_clients, 3.4, unit="%", takes_turns=False
     ),
     "failover": Measurement(["From kill -9 of the leader to the next put"], _failover, 0),
     "script": Measurement(["A script that takes one lock"], _scripts, 0.7),

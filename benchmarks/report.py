@@ -56,7 +56,11 @@ def heading(peer: str) -> str:
 
 @dataclass(frozen=True)
 class Row:
-    """One row of the results table. Each of its rounds has a ratio, which is coordlib's figure divided by the peer's."""
+    """
+    One row of the results table.
+
+    Each of its rounds has a ratio, which is coordlib's figure divided by the peer's.
+    """
 
     title: str
     unit: str
@@ -74,7 +78,9 @@ class Row:
 
     @property
     def verdict(self) -> str:
-        """The result: "better" or "worse" if coordlib won or lost every round, otherwise "tie", or "-" for a single round."""
+        """
+        The result: "better" or "worse" if coordlib won or lost every round, otherwise "tie", or "-" for a single round.
+        """
         if len(self.rounds) == 1:
             return "-"
         return "better" if self.costs[-1] < 1 else "worse" if self.costs[0] > 1 else "tie"
@@ -99,9 +105,7 @@ def _with_range(values: Sequence[float], show: Callable[[float], str]) -> str:
 def _markdown(rows: Iterable[Row]) -> str:
     lines = [["", "coordlib", "etcd", "ratio", "coordlib is"], ["---", *["---:"] * 4]]
     for row in rows:
-        ours, theirs = (
-            _with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True)
-        )
+        ours, theirs = (_with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True))
         if row.peer != "etcd":
             theirs = f"{row.peer}: {theirs}"
         lines.append([row.title, ours, theirs, _with_range(row.ratios, _ratio), row.verdict])
@@ -159,7 +163,9 @@ class Report:
         )
 
     def plot(self) -> str:
-        """Return an SVG chart on a logarithmic scale, with a bar for each row's median ratio and a line for its spread."""
+        """
+        Return an SVG chart on a logarithmic scale, with a bar for each row's median ratio and a line for its spread.
+        """
         rows, middle, half_width, step = self.rows(), 560, 170, 22
         height = step * (len(rows) + 3)
 

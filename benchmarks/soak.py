@@ -1,8 +1,8 @@
 """
 Run a mixed load against three members, and check that their memory, descriptors and disk use level off. Linux only.
 
-The peak of the last third of the run may exceed the earlier peak only slightly. The history, the log and the files of events
-take about ten minutes to fill, so a run of less than twenty minutes can fail without a leak.
+The peak of the last third of the run may exceed the earlier peak only slightly. The history, the log and the files of
+events take about ten minutes to fill, so a run of less than twenty minutes can fail without a leak.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ class Sample(NamedTuple):
 
 TITLES: Final = ("Resident memory (MB)", "Open descriptors", "Disk (MB)")
 TOLERANCES: Final = Sample(memory_mb=10, descriptors=5, disk_mb=40)
-"""The growth that is not counted as a leak. Peaks vary, because samples catch snapshots and connections only by chance."""
+"""
+The growth that is not counted as a leak.
+
+Peaks vary, because samples catch snapshots and connections only by chance.
+"""
 
 Series = dict[str, list[Sample]]
 
@@ -86,10 +90,7 @@ def _operations(
     yield 20, lambda number: small.get(f"key-{number % 1000}")
     yield 5, lambda number: copy.get(f"key-{number % 1000}")
     yield 5, lambda number: eventual.update({f"key-{number % 100}": number})
-    yield (
-        20,
-        lambda number: cluster.stream(f"order-{number % 100}").append([("Placed", {"note": "x" * 8000})]),
-    )
+    yield (20, lambda number: cluster.stream(f"order-{number % 100}").append([("Placed", {"note": "x" * 8000})]))
     yield 10, lock
     yield 5, transfer
     yield 0.5, visit

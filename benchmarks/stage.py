@@ -61,7 +61,11 @@ def _serve(pipe: Connection, log: Path, make: Callable[[], object]) -> None:
 
 
 class Worker:
-    """A process that owns the object returned by `make`. The first call to `answer()` waits until that object exists."""
+    """
+    A process that owns the object returned by `make`.
+
+    The first call to `answer()` waits until that object exists.
+    """
 
     def __init__(self, make: Callable[[], object], log: Path) -> None:
         context = multiprocessing.get_context("spawn")
@@ -83,7 +87,9 @@ class Worker:
         raise RuntimeError(f"a worker {problem}:\n{self._log.read_text(errors='replace')[-3000:]}")
 
     def call(self, function: Callable[..., object], *arguments: object) -> Any:
-        """Call `function` in the worker with its object and `arguments`, and return the result, awaiting it if necessary."""
+        """
+        Call `function` in the worker with its object and `arguments`, and return the result, awaiting it if necessary.
+        """
         self.begin(function, *arguments)
         return self.answer()
 
@@ -167,16 +173,10 @@ class CoordlibServers:
             stage.callback(kill_member, directory)
             bind = f"tcp://127.0.0.1:{ports[name]}"
             starts.append(
-                partial(
-                    _start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory
-                )
+                partial(_start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory)
             )
         self.applications = dict(zip(members, stage.workers(*starts), strict=True))
-        self.address: dict[str, Any] = {
-            "endpoints": list(members.values()),
-            "cluster": "bench",
-            "secret": secret,
-        }
+        self.address: dict[str, Any] = {"endpoints": list(members.values()), "cluster": "bench", "secret": secret}
         # The client finds the leader.
         self.connect = self.connect_to_follower = partial(Coordlib, self.address)
         self.connect_async = partial(AsyncCoordlib.open, self.address)
@@ -185,7 +185,11 @@ class CoordlibServers:
         return [pid for directory in self.directories.values() for pid in member_pids(directory)]
 
     def kill_leader(self) -> float:
-        """Kill the leader, and then its application so that it is not restarted. Return the monotonic time of the kill."""
+        """
+        Kill the leader, and then its application so that it is not restarted.
+
+        Return the monotonic time of the kill.
+        """
         name = self.applications["n1"].call(_leader)
         (pid,) = member_pids(self.directories[name])
         killed = monotonic()

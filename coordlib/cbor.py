@@ -45,7 +45,8 @@ _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)  # major types
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
 
-# Tags that cbor2 decodes without calling `tag_hook`. Found by trying 0..70000; a test repeats this for the installed version.
+# Tags that cbor2 decodes without calling `tag_hook`. Found by trying 0..70000; a test repeats this for the installed
+# version.
 _BUILTIN_TAGS = (
     *(0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100),
     *(256, 258, 260, 261, 1004, 43000, 55799),
@@ -75,11 +76,7 @@ def allow_tags(tags: Mapping[int, Callable[[Any, bool], Any] | None]) -> dict[in
     return {tag: decoder for tag, decoder in allowed.items() if decoder is not None}
 
 
-_OPTIONS: dict[str, Any] = {
-    "tag_hook": _refuse_tag,
-    "allow_indefinite": False,
-    "allow_duplicate_keys": False,
-}
+_OPTIONS: dict[str, Any] = {"tag_hook": _refuse_tag, "allow_indefinite": False, "allow_duplicate_keys": False}
 
 read: Callable[[bytes], Any] = functools.partial(
     cbor2.loads, semantic_decoders=_NO_TAGS, max_depth=DEPTH_MAX, **_OPTIONS
@@ -140,7 +137,8 @@ def check_keys(data: bytes) -> None:
     Reject large CBOR data that contains a map with a non-string key. Other errors are left to the decoder.
 
     Python randomises only the hashes of strings. An attacker can choose numbers or arrays whose hashes all collide, and
-    cbor2 would then block the interpreter for minutes while it builds the dict. It offers no hook that runs before that.
+    cbor2 would then block the interpreter for minutes while it builds the dict. It offers no hook that runs before
+    that.
 
     Raises:
         CBORError: A map has a key that is not a string.

@@ -134,7 +134,11 @@ class UsageError(CoordError, ValueError):
 
 
 class ConfigError(UsageError):
-    """A setting is invalid or conflicts with another setting. The message names the setting and suggests a valid value."""
+    """
+    A setting is invalid or conflicts with another setting.
+
+    The message names the setting and suggests a valid value.
+    """
 
     code = "config"
 
@@ -193,7 +197,11 @@ class NotLeader(DefiniteError):
 
 
 class NoQuorum(DefiniteError):
-    """No leader with a quorum could be reached in time. The request was never sent to a leader, so it is safe to retry."""
+    """
+    No leader with a quorum could be reached in time.
+
+    The request was never sent to a leader, so it is safe to retry.
+    """
 
     code = "no-quorum"
     retryable = True
@@ -213,7 +221,8 @@ class PermissionDenied(DefiniteError):
     """
     The client key does not permit this operation.
 
-    `key` is the name of the key, and `operation` is what was refused. Nothing was changed. Use a key with a higher role.
+    `key` is the name of the key, and `operation` is what was refused. Nothing was changed. Use a key with a higher
+    role.
     """
 
     code = "permission-denied"
@@ -278,7 +287,8 @@ class RevisionCompacted(DefiniteError):
     """
     The requested revision, position or version is no longer available.
 
-    It has either been compacted, or was lost when a backup was restored. `oldest` is the next one that is still available.
+    It has either been compacted, or was lost when a backup was restored. `oldest` is the next one that is still
+    available.
     """
 
     code = "compacted"
@@ -329,7 +339,11 @@ class LockLost(CoordError):
 
 
 class StaleGrant(LockLost, DefiniteError):
-    """The operation requires a lock that is no longer held, for example as the guard of a write. Nothing was changed."""
+    """
+    The operation requires a lock that is no longer held, for example as the guard of a write.
+
+    Nothing was changed.
+    """
 
     code = "stale-grant"
 
@@ -361,7 +375,8 @@ class IdOverflow(DefiniteError):
 
 class ServiceUnreachable(DefiniteError):
     """
-    The application that hosts the service could not be reached, or refused the call. The call had no effect, and never will.
+    The application that hosts the service could not be reached, or refused the call. The call had no effect, and never
+    will.
 
     A transaction that catches this error can still commit, unless one of its calls has reached a host of that service.
     """
@@ -452,7 +467,11 @@ class VoteMissing(IndeterminateError):
 
     @classmethod
     def of(cls, why: str, gtid: bytes) -> VoteMissing:
-        """Create the error for transaction `gtid`. Its message consists of the explanation `why`, followed by advice."""
+        """
+        Create the error for transaction `gtid`.
+
+        Its message consists of the explanation `why`, followed by advice.
+        """
         return cls(
             f"{why}. The transaction is aborted. If the callee handled the request outside the transaction, it has "
             "committed its work independently, so check its data before you repeat the call",
@@ -464,8 +483,8 @@ class ServiceError(CoordError):
     """
     The called method of a service raised an exception that was not declared with `coordlib.raises`.
 
-    `type_name` is the name of that exception's class, and the traceback is in the host's log. A call always raises one of the
-    two subclasses, so the error is also either a `TransactionAborted` or an `IndeterminateError`.
+    `type_name` is the name of that exception's class, and the traceback is in the host's log. A call always raises one
+    of the two subclasses, so the error is also either a `TransactionAborted` or an `IndeterminateError`.
     """
 
     code = "service-error"
@@ -478,7 +497,11 @@ class ServiceErrorInTransaction(ServiceError, TransactionAborted):
 
 
 class ServiceErrorOutsideTransaction(ServiceError, IndeterminateError):
-    """A service raised an exception outside a transaction. Any changes that the method had already made remain in effect."""
+    """
+    A service raised an exception outside a transaction.
+
+    Any changes that the method had already made remain in effect.
+    """
 
     code = "service-error-outside-transaction"
 
@@ -487,12 +510,13 @@ class ValueUnreadable(CoordError):
     """
     A stored value does not match the `value_type` or the codec of its map.
 
-    `map` and `key` identify the entry, and `value` is the stored value without type conversion. A read that raises this error
-    has changed nothing. `pop()`, `popitem()` and `setdefault()` have taken effect, and only their result could not be
-    converted. A write raises it, and writes nothing, if it would erase stored fields that this version of the value's class
-    does not define.
+    `map` and `key` identify the entry, and `value` is the stored value without type conversion. A read that raises this
+    error has changed nothing. `pop()`, `popitem()` and `setdefault()` have taken effect, and only their result could
+    not be converted. A write raises it, and writes nothing, if it would erase stored fields that this version of the
+    value's class does not define.
 
-    A service call raises it if the result does not match the caller's annotation. In that case the call has been executed.
+    A service call raises it if the result does not match the caller's annotation. In that case the call has been
+    executed.
     """
 
     code = "value-unreadable"

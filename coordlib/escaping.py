@@ -1,9 +1,9 @@
 """
 Escaping of text that is shown to people.
 
-Names, owners, reasons and exception messages come from applications, which often take them from their own users. Such text
-must neither control a terminal nor forge a line. Log records, commands, metrics and the status page all escape it with this
-module. Backslashes are left alone, so escaping twice is harmless.
+Names, owners, reasons and exception messages come from applications, which often take them from their own users. Such
+text must neither control a terminal nor forge a line. Log records, commands, metrics and the status page all escape it
+with this module. Backslashes are left alone, so escaping twice is harmless.
 """
 
 from __future__ import annotations
@@ -21,15 +21,19 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """Escape multi-line text, and indent all lines after the first so that they cannot be mistaken for a new message."""
+    """
+    Escape multi-line text, and indent all lines after the first so that they cannot be mistaken for a new message.
+    """
     first, *others = map(printable, text.split("\n"))
-    return "\n".join(
-        [first, *(line if not line or line.startswith("  ") else f"  {line}" for line in others)]
-    )
+    return "\n".join([first, *(line if not line or line.startswith("  ") else f"  {line}" for line in others)])
 
 
 def escape_record(record: logging.LogRecord) -> bool:
-    """Escape the message and traceback of a log record, leaving its other attributes unchanged. Use this as a log filter."""
+    """
+    Escape the message and traceback of a log record, leaving its other attributes unchanged.
+
+    Use this as a log filter.
+    """
     try:
         message = record.getMessage()
     except Exception:

@@ -1,8 +1,8 @@
 """
 The mapping from names to shards, and from shards to endpoints and directories. See docs/internals/adr/0015-shards.md.
 
-The wire protocol and the disk layout depend on these mappings. They must never change, or existing clusters would look for
-their data in the wrong shard.
+The wire protocol and the disk layout depend on these mappings. They must never change, or existing clusters would look
+for their data in the wrong shard.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ def describe(group: int) -> str:
 def mismatch(member: str, theirs: int, ours: int) -> str:
     """Return the error message for a member that serves the Raft group `theirs` when this node expects `ours`."""
     return (
-        f"member {member!r} answers for {describe(theirs)}, but this node needs {describe(ours)}. All members must have "
+        f"member {member!r} answers for {describe(theirs)}, but this node needs {describe(ours)}. "
+        "All members must have "
         "the number of shards with which the cluster was formed, and an endpoint must be the first port of a member"
     )
 
@@ -102,8 +103,4 @@ def directory_of(data_dir: str, index: int, count: int) -> str:
 
 def counts_in(names: Iterable[str]) -> set[int]:
     """Return the shard counts that appear in `names`, the entries of a member's data directory."""
-    return {
-        int(match[1])
-        for name in names
-        if (match := re.fullmatch(r"shard-\d+-of-(\d+)(\.[0-9a-f]{32})?", name))
-    }
+    return {int(match[1]) for name in names if (match := re.fullmatch(r"shard-\d+-of-(\d+)(\.[0-9a-f]{32})?", name))}

@@ -5,7 +5,8 @@ The classes of all objects that a cluster returns, for type annotations and `isi
 
     def announce(election: Election) -> None: ...
 
-Get the objects from a cluster: their constructors are not public. `coordlib` itself also exports the most common classes.
+Get the objects from a cluster: their constructors are not public. `coordlib` itself also exports the most common
+classes.
 """
 
 from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members

@@ -54,9 +54,7 @@ class Docstrings(griffe.Extension):
         if obj.docstring:
             text = re.sub(r"\n*\.\. versionadded:: .*", "", obj.docstring.value)
             text = re.sub(r"^::\n", "", text, flags=re.M).replace("::\n", ":\n")
-            obj.docstring.value = re.sub(
-                r"^    (\w+(?:, \w+)+): (.*(?:\n {8}.*)*)", _one_each, text, flags=re.M
-            )
+            obj.docstring.value = re.sub(r"^    (\w+(?:, \w+)+): (.*(?:\n {8}.*)*)", _one_each, text, flags=re.M)
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Hide values that are only source code, such as the expression that a constructor assigns to an attribute."""
@@ -89,20 +87,14 @@ def _api_pages() -> Iterator[tuple[str, str]]:
                     parts[part].setdefault(alias.name, public_module)
     for part, modules in parts.items():
         title = TITLES[part]
-        names = sorted(
-            modules, key=lambda name: ("Async" in name, name not in title, f"Async{name}" not in modules)
-        )
+        names = sorted(modules, key=lambda name: ("Async" in name, name not in title, f"Async{name}" not in modules))
         yield page(title, [f"{modules[name]}.{name}" for name in names], show_root_full_path=True)
     yield (
         "reference/errors.md",
         "# Errors\n\n::: coordlib.errors\n    options: "
         "{show_root_heading: false, show_root_toc_entry: false, show_bases: true, inherited_members: false}",
     )
-    yield page(
-        "Web integrations",
-        [f"coordlib.contrib.{name}" for name in WEB_INTEGRATIONS],
-        show_root_full_path=True,
-    )
+    yield page("Web integrations", [f"coordlib.contrib.{name}" for name in WEB_INTEGRATIONS], show_root_full_path=True)
     for package in PACKAGES:
         yield page(package, [f"{package}.{name}" for name in import_module(package).__all__])
 

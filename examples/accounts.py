@@ -85,9 +85,7 @@ def main() -> int:
         path = os.path.join(directory, "views.db")
         with sqlite3.connect(path) as database:
             database.execute("CREATE TABLE balances (account TEXT PRIMARY KEY, balance INTEGER NOT NULL)")
-            database.executemany(
-                "INSERT INTO balances VALUES (?, 0)", [(f"Account-{name}",) for name in NAMES]
-            )
+            database.executemany("INSERT INTO balances VALUES (?, 0)", [(f"Account-{name}",) for name in NAMES])
         spawn = multiprocessing.get_context("spawn")
         workers = [spawn.Process(target=work, args=(path,)) for _ in range(KILLED)]
         for worker in workers:
@@ -103,7 +101,8 @@ def main() -> int:
         database.close()
     for account in accounts:
         print(
-            f"{account.id}: {account.balance} after {account.version} events, in the table {balances[f'Account-{account.id}']}"
+            f"{account.id}: {account.balance} after {account.version} events, "
+            f"in the table {balances[f'Account-{account.id}']}"
         )
     is_right = all(balances[f"Account-{account.id}"] == account.balance for account in accounts)
     print("the table is right" if is_right else "THE TABLE IS WRONG")

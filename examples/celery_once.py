@@ -5,8 +5,8 @@ A Celery task that is queued or running at most once at a time, however often it
     celery --app celery_once worker
     python celery_once.py books books films
 
-The process that queues the task acquires a lease, and the worker releases it. A lock would not do, because it is released
-when the process that took it exits.
+The process that queues the task acquires a lease, and the worker releases it. A lock would not do, because it is
+released when the process that took it exits.
 """
 
 import sys

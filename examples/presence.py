@@ -26,7 +26,11 @@ class Chat:
         )
 
     def hear_from(self, user: str) -> None:
-        """Mark `user` as online. Unless this is called again within 15 seconds, the user goes offline on all servers."""
+        """
+        Mark `user` as online.
+
+        Unless this is called again within 15 seconds, the user goes offline on all servers.
+        """
         self.online.put(user, "online", ttl=15)
 
 
@@ -40,9 +44,7 @@ def serve(cluster: coordlib.Cluster, users: Iterable[str], seen: dict[str, str])
                 chat.rooms.add("lobby", user)
             if second >= 10 * number:
                 chat.hear_from(user)
-        seen[name] = (
-            f"online: {', '.join(chat.online)}; in the lobby: {', '.join(sorted(chat.rooms.get('lobby', [])))}"
-        )
+        seen[name] = f"online: {', '.join(chat.online)}; in the lobby: {', '.join(sorted(chat.rooms.get('lobby', [])))}"
         time.sleep(1)
 
 

@@ -31,7 +31,11 @@ class Shelf:
         return self.pieces - self.reserved
 
     def prepare(self, tx: Any) -> bytes | None:
-        """Reserve the pieces, or raise to vote no. The returned bytes are written to the journal before the yes vote."""
+        """
+        Reserve the pieces, or raise to vote no.
+
+        The returned bytes are written to the journal before the yes vote.
+        """
         wanted: int = tx.notes.get("wanted", 0)
         if self.pieces - self.reserved < wanted:
             raise ValueError(f"only {self.pieces - self.reserved} left")
@@ -39,7 +43,11 @@ class Shelf:
         return str(wanted).encode()
 
     def restore(self, redo: bytes) -> None:
-        """Restore a reservation after a restart. This is called for each prepared transaction whose outcome is unknown."""
+        """
+        Restore a reservation after a restart.
+
+        This is called for each prepared transaction whose outcome is unknown.
+        """
         self.reserved += int(redo)
 
     def commit(self, redo: bytes) -> None:

@@ -99,7 +99,11 @@ def three_members(start_three_members: Callable[..., ThreeMembers]) -> ThreeMemb
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The end of a block waits for its services, even if the machine pauses. By default it leaves them to recovery soon."""
+    """
+    The end of a block waits for its services, even if the machine pauses.
+
+    By default it leaves them to recovery soon.
+    """
     for name in ("GRACE_MS", "ABORT_MS"):
         monkeypatch.setattr(f"coordlib.txn.commit.{name}", 30_000)
 

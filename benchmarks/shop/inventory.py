@@ -30,9 +30,5 @@ def commit(request: Any, name: str) -> Any:
 
 
 views.urlpatterns.extend(
-    [
-        path("prepare", prepare),
-        path("commit/<name>", commit),
-        path("plain", transaction.atomic(views.reserve)),
-    ]
+    [path("prepare", prepare), path("commit/<name>", commit), path("plain", transaction.atomic(views.reserve))]
 )

@@ -87,11 +87,15 @@ Revision = NewType("Revision", int)
 """A number that orders all changes to the store. It is the log index of the change."""
 
 Token = NewType("Token", int)
-"""A fencing token, made of a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits."""
+"""
+A fencing token, made of a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits.
+"""
 
 
 class AsyncBlock:
-    """A mixin for asynchronous context managers that raises a helpful error if they are used in a plain `with` statement."""
+    """
+    A mixin for asynchronous context managers that raises a helpful error if they are used in a plain `with` statement.
+    """
 
     __slots__ = ()
 
@@ -178,7 +182,9 @@ class Node(Protocol):
         """
 
     def is_launched(self) -> bool:
-        """Return False if the node has not been started or its start has failed, in which case using it would start it."""
+        """
+        Return False if the node has not been started or its start has failed, in which case using it would start it.
+        """
 
     def enter_loop(self) -> None:
         """Record the running event loop, if there is one, as a user of this node."""
@@ -211,7 +217,11 @@ class Node(Protocol):
 
 
 class NodeDriver(RequestDriver, Protocol):
-    """The API's interface to the node thread. `ClientDriver` is the real implementation, and the simulator has its own."""
+    """
+    The API's interface to the node thread.
+
+    `ClientDriver` is the real implementation, and the simulator has its own.
+    """
 
     start_error: CoordError | None
     """The error that prevented the driver from starting, if any."""
@@ -276,9 +286,7 @@ class Stalls:
     def stats(self) -> list[tuple[str, str, str]]:
         """Return the kind, name and error class name of each worker that is stuck."""
         errors = [(kind, name, error()) for kind, name, error in list(self.sources.values())]
-        return sorted(
-            {(kind, name, type(error).__name__) for kind, name, error in errors if error is not None}
-        )
+        return sorted({(kind, name, type(error).__name__) for kind, name, error in errors if error is not None})
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """Do nothing, because the workers stop automatically when the cluster is closed."""
@@ -292,7 +300,9 @@ class PersistentComponent(Component, Protocol):
 
 
 class Background(Protocol):
-    """Work that runs alongside the application for the lifetime of the cluster object, such as a watch with a callback."""
+    """
+    Work that runs alongside the application for the lifetime of the cluster object, such as a watch with a callback.
+    """
 
     @property
     def needs_loop(self) -> bool:
@@ -322,10 +332,12 @@ def ensure_running(node: Node) -> NodeDriver:
     return node.driver
 
 
-def ask_gen(
-    node: Node, kind: RequestKind, body: bytes, sequence: int = 0, to: Destination = None
-) -> OpGen[list[Any]]:
-    """Send a request with the node's request timeout, and return the fields of the reply. See `Request` for the arguments."""
+def ask_gen(node: Node, kind: RequestKind, body: bytes, sequence: int = 0, to: Destination = None) -> OpGen[list[Any]]:
+    """
+    Send a request with the node's request timeout, and return the fields of the reply.
+
+    See `Request` for the arguments.
+    """
     reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence, to=to)
     return commands.decode_reply(reply)
 
@@ -353,9 +365,5 @@ def retry_in_outage_gen(node: Node, deadline_ms: int, attempt: Callable[[], OpGe
         except (NoQuorum, Overloaded) as error:
             if node.clock() >= deadline_ms:
                 raise
-            log.warning(
-                "still waiting, because the cluster is unavailable: %s",
-                error,
-                extra={"event": "wait.stalled"},
-            )
+            log.warning("still waiting, because the cluster is unavailable: %s", error, extra={"event": "wait.stalled"})
         yield Pause(RETRY_INTERVAL_SECONDS)

@@ -34,9 +34,7 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         FlavourError: The function is a generator, or is a plain function that would block the event loop.
     """
     if inspect.isclass(function) and inspect.getmembers(function, inspect.isfunction):
-        raise UsageError(
-            f"{function.__name__} is a class, whose methods would not be protected: decorate each method"
-        )
+        raise UsageError(f"{function.__name__} is a class, whose methods would not be protected: decorate each method")
     if isinstance(function, staticmethod | classmethod):
         raise UsageError(f"put this decorator below @{type(function).__name__}, directly above the `def`")
     if not callable(function):
@@ -52,9 +50,7 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         )
     is_async = any(map(inspect.iscoroutinefunction, bodies))
     if needs_async and not is_async:
-        raise FlavourError(
-            f"{_name_of(function)} is not an `async def`: use a Cluster to decorate plain functions"
-        )
+        raise FlavourError(f"{_name_of(function)} is not an `async def`: use a Cluster to decorate plain functions")
     return is_async
 
 
@@ -81,8 +77,8 @@ def check_result(function: Callable[..., Any], result: T) -> T:
     else:
         return result
     raise FlavourError(
-        f"{_name_of(function)} returned {what}: that code would run after the call, without protection. Put the decorator "
-        "directly above the `def` or `async def` that does the work, or use a `with` block in it"
+        f"{_name_of(function)} returned {what}: that code would run after the call, without protection. Put the "
+        "decorator directly above the `def` or `async def` that does the work, or use a `with` block in it"
     )
 
 

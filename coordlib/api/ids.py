@@ -55,7 +55,11 @@ __all__ = ["AsyncIds", "Generators", "Ids", "deconstruct_default"]
 log = logging.getLogger("coordlib")
 
 FIRST_WINDOW_MS: Final = 10_000
-"""The length of the first window. It is short because a killed process blocks its worker number until the window expires."""
+"""
+The length of the first window.
+
+It is short because a killed process blocks its worker number until the window expires.
+"""
 
 WINDOW_MS_MAX: Final = 600_000
 """
@@ -242,7 +246,9 @@ class _IdsBase:
             raise
 
     def _window_gen(self) -> OpGen[None]:
-        """Request a time window for minting ids until the cluster grants or refuses it, then wake all waiting callers."""
+        """
+        Request a time window for minting ids until the cluster grants or refuses it, then wake all waiting callers.
+        """
         error: CoordError | None = None
         try:
             yield from self._extend_or_lease_gen()
@@ -304,8 +310,7 @@ class _IdsBase:
         from_unit = max(1, from_unit)  # so that no id is 0
         if from_unit >= until_unit:
             raise IdLeaseExpired(
-                f"the time of ids {self.name!r} begins now, at their epoch; no id was minted. Try again",
-                name=self.name,
+                f"the time of ids {self.name!r} begins now, at their epoch; no id was minted. Try again", name=self.name
             )
         lease = _Lease(worker, number, from_unit, until_unit)
         if self._is_revoked:
@@ -314,8 +319,8 @@ class _IdsBase:
         if now_unit == 0:
             # Unless the clocks reach the epoch, minting stops after the longest window, so warn early.
             log.warning(
-                "ids %r: the time of the cluster is before their epoch, %s, which its clocks must reach within %d s: set "
-                "the clocks, or use another name with an earlier epoch",
+                "ids %r: the time of the cluster is before their epoch, %s, which its clocks must reach within %d s: "
+                "set the clocks, or use another name with an earlier epoch",
                 self.name,
                 layout.start_of(0),
                 WINDOW_MS_MAX // 1000,
@@ -344,9 +349,7 @@ class _IdsBase:
         wanted_ms = window_ms
         for _ in range(2):
             id_unit = max(0, self._minter.info().now_unit)
-            body = IdWindows.renew.encode(
-                self._generator_name, lease.worker, lease.number, wanted_ms, id_unit
-            )
+            body = IdWindows.renew.encode(self._generator_name, lease.worker, lease.number, wanted_ms, id_unit)
             reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
             until_unit, now_unit = commands.decode_reply(reply)
             self._renewals += 1
@@ -361,8 +364,8 @@ class _IdsBase:
             wanted_ms = min(window_ms + (reached - now_unit) * self.layout.unit_ms, WINDOW_MS_MAX)
         if now_unit == 0:
             raise IdLeaseExpired(
-                f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's time has "
-                "not reached; no id was minted. Set the clocks, or use another name with an earlier epoch",
+                f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's "
+                "time has not reached; no id was minted. Set the clocks, or use another name with an earlier epoch",
                 name=self.name,
             )
         raise IdLeaseExpired(
@@ -414,11 +417,7 @@ class _IdsBase:
 
 def deconstruct_default(name: str, layout: Layout) -> tuple[str, tuple[str], dict[str, Any]]:
     """Return the import path and arguments that Django writes into a migration for a field with `default=ids.mint`."""
-    return (
-        "coordlib.contrib.django.id_default",
-        (name,),
-        {} if layout == DEFAULT else dataclasses.asdict(layout),
-    )
+    return ("coordlib.contrib.django.id_default", (name,), {} if layout == DEFAULT else dataclasses.asdict(layout))
 
 
 class Ids(_IdsBase):
@@ -552,7 +551,11 @@ class AsyncIds(_IdsBase):
         )
 
     async def mint(self) -> int:
-        """Return a new id, like `Ids.mint`. Cancelling this call does not affect other tasks that are waiting for ids."""
+        """
+        Return a new id, like `Ids.mint`.
+
+        Cancelling this call does not affect other tasks that are waiting for ids.
+        """
         try:
             return self._minter.mint()
         except (NeedsWindow, NeedsWait):
@@ -584,7 +587,9 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 
 
 class Generators:
-    """A `PersistentComponent` that caches id generators by name, so that all users of a name share one worker number."""
+    """
+    A `PersistentComponent` that caches id generators by name, so that all users of a name share one worker number.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node

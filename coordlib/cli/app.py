@@ -72,8 +72,8 @@ def _parse(argv: list[str]) -> argparse.Namespace:
     """
     Parse the command line.
 
-    Two rules for `coordlib locks` are applied by hand, because argparse cannot express them: the default action is `list`, and
-    `run` takes everything after "--" as the command to execute.
+    Two rules for `coordlib locks` are applied by hand, because argparse cannot express them: the default action is
+    `list`, and `run` takes everything after "--" as the command to execute.
     """
     parser = _parser()
     match argv:
@@ -107,9 +107,7 @@ def _parser() -> argparse.ArgumentParser:
         sub.set_defaults(module=f"coordlib.cli.{name}")
         return sub
 
-    serve = command(
-        "serve", "run a member without an application, until SIGTERM or SIGINT", epilog=_ENVIRONMENT
-    )
+    serve = command("serve", "run a member without an application, until SIGTERM or SIGINT", epilog=_ENVIRONMENT)
     _setting_arguments(serve, *(name for name, row in SETTINGS.items() if row.help and row.roles >= MEMBER))
     serve.add_argument(
         "--http",
@@ -117,28 +115,21 @@ def _parser() -> argparse.ArgumentParser:
         help="serve /livez and /readyz at this address, plus /metrics and the status page if "
         "COORDLIB_HTTP_TOKEN is set",
     )
-    serve.add_argument(
-        "--http-writable", action="store_true", help="let users of the status page break locks"
-    )
+    serve.add_argument("--http-writable", action="store_true", help="let users of the status page break locks")
     serve.add_argument("--verbose", action="store_true", help="also log informational messages")
 
     status = command(
         "status",
         "show the status of the members, even if there is no leader",
         epilog=(
-            "The exit code is 0 if there is a leader and every member named by --endpoints or the settings "
-            "responds. "
+            "The exit code is 0 if there is a leader and every member named by --endpoints or the settings responds. "
         )
         + _ENVIRONMENT,
     )
     _attach_arguments(status)
     form = status.add_mutually_exclusive_group()
-    form.add_argument(
-        "--watch", action="store_true", help="show a live view of members, locks and more until Ctrl-C"
-    )
-    form.add_argument(
-        "--json", action="store_true", help="print the members' complete status as a JSON object"
-    )
+    form.add_argument("--watch", action="store_true", help="show a live view of members, locks and more until Ctrl-C")
+    form.add_argument("--json", action="store_true", help="print the members' complete status as a JSON object")
 
     _locks_arguments(
         command("locks", "list, show or break locks, or run a command while holding one", epilog=_ENVIRONMENT)
@@ -204,9 +195,7 @@ def _locks_arguments(parser: argparse.ArgumentParser) -> None:
     for sub in (listing, show, break_):
         sub.add_argument("--json", action="store_true", help="print JSON")
 
-    run = action(
-        "run", "run a command while holding a lock, and stop the command if the lock is lost", attaches=False
-    )
+    run = action("run", "run a command while holding a lock, and stop the command if the lock is lost", attaches=False)
     run.set_defaults(module="coordlib.cli.run")
     run.usage = "coordlib locks run [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
     run.epilog = (
@@ -217,11 +206,7 @@ def _locks_arguments(parser: argparse.ArgumentParser) -> None:
     for sub in (show, break_, run):
         sub.add_argument("lock", metavar="NAME", help="the name of the lock")
     run.add_argument(
-        "--timeout",
-        dest="wait",
-        metavar="SECONDS",
-        type=float,
-        help="how long to wait for the lock; default: no limit",
+        "--timeout", dest="wait", metavar="SECONDS", type=float, help="how long to wait for the lock; default: no limit"
     )
     run.add_argument(
         "--skip",
@@ -244,9 +229,7 @@ def _members_arguments(parser: argparse.ArgumentParser) -> None:
     add = action("add", "add members, which become voters once they have caught up")
     add.add_argument("added", nargs="+", metavar="NAME=ENDPOINT")
     add.add_argument("--learner", action="store_true", help="keep them as non-voters until `promote`")
-    add.add_argument(
-        "--remove", nargs="+", default=(), metavar="NAME", help="remove these members in the same step"
-    )
+    add.add_argument("--remove", nargs="+", default=(), metavar="NAME", help="remove these members in the same step")
     remove = action("remove", "remove members, whether or not they are running")
     remove.add_argument("names", nargs="+", metavar="NAME")
     replace = action("replace", "abandon a member's disk, so that it can rejoin with an empty directory")
@@ -280,16 +263,12 @@ def _operating_commands(command: Callable[..., argparse.ArgumentParser]) -> None
     _restore_arguments(restore, not_before)
     repair = add("repair", "after losing a majority, create a new cluster from a stopped survivor")
     repair.add_argument(
-        "--majority-is-lost",
-        action="store_true",
-        help="perform the repair instead of only showing its consequences",
+        "--majority-is-lost", action="store_true", help="perform the repair instead of only showing its consequences"
     )
     repair.add_argument("--not-before", metavar="TIME", help=not_before)
     move = add("move", "move a stopped cluster from its members' directories to etcd, or back")
     way = move.add_mutually_exclusive_group(required=True)
-    way.add_argument(
-        "--to", metavar="etcd://...", help="run this on each member; it retires the directory permanently"
-    )
+    way.add_argument("--to", metavar="etcd://...", help="run this on each member; it retires the directory permanently")
     way.add_argument(
         "--from", dest="source", metavar="etcd://...", help="run this on one member, with an empty directory"
     )
@@ -330,9 +309,7 @@ def _ids_arguments(parser: argparse.ArgumentParser) -> None:
             default="decimal",
             help="format of the ids; default: decimal",
         )
-    skip = action(
-        "skip", "after restoring a backup, skip all ids that the original cluster may have generated"
-    )
+    skip = action("skip", "after restoring a backup, skip all ids that the original cluster may have generated")
     _restore_arguments(
         skip,
         "time of the original cluster's newest id, if that may be ahead of this cluster's clocks; in ms "
@@ -343,9 +320,7 @@ def _ids_arguments(parser: argparse.ArgumentParser) -> None:
 def _keys_arguments(parser: argparse.ArgumentParser) -> None:
     action = _actions(parser)
     action("new", "print a new secret for all members of a cluster to share", attaches=False)
-    client = action(
-        "client", "print a client key, which replaces the secret but has fewer rights", attaches=False
-    )
+    client = action("client", "print a client key, which replaces the secret but has fewer rights", attaches=False)
     client.epilog = _ENVIRONMENT
     client.add_argument("key_name", metavar="NAME", help="identifies the key in errors and logs")
     client.add_argument(
@@ -358,15 +333,9 @@ def _keys_arguments(parser: argparse.ArgumentParser) -> None:
     )
     _setting_arguments(client, "cluster", "secret_file")
     action("status", "show the ids of each member's secrets; exit code 1 if a process does not have yours")
-    rotate = action(
-        "rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and print the next steps"
-    )
-    rotate.add_argument(
-        "--finish", action="store_true", help="remove the old secret, if no process still needs it"
-    )
-    rotate.add_argument(
-        "--ignore-clients", action="store_true", help="finish even if clients still use the old secret"
-    )
+    rotate = action("rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and print the next steps")
+    rotate.add_argument("--finish", action="store_true", help="remove the old secret, if no process still needs it")
+    rotate.add_argument("--ignore-clients", action="store_true", help="finish even if clients still use the old secret")
 
 
 def _map_arguments(parser: argparse.ArgumentParser) -> None:
@@ -395,23 +364,16 @@ def _stream_arguments(parser: argparse.ArgumentParser) -> None:
     append = action("append", "append one event, and print the new version of the stream")
     for sub in (read, append):
         sub.add_argument("stream", metavar="STREAM")
-    read.add_argument(
-        "--after", metavar="VERSION", type=int, default=0, help="show only events after this version"
-    )
+    read.add_argument("--after", metavar="VERSION", type=int, default=0, help="show only events after this version")
     read.add_argument("--backward", action="store_true", help="show the newest event first")
     for sub in (listing, read):
         _list_arguments(sub)
     append.add_argument("type", metavar="TYPE")
     append.add_argument("data", metavar="DATA", help="a JSON object, or - to read it from standard input")
-    append.add_argument(
-        "--expected", metavar="VERSION", type=int, help="append only if the stream is at this version"
-    )
+    append.add_argument("--expected", metavar="VERSION", type=int, help="append only if the stream is at this version")
     follow = action("follow", "print the new events of all streams as JSON lines, until Ctrl-C")
     follow.add_argument(
-        "--after",
-        metavar="POSITION",
-        type=int,
-        help="start after this position; 0 starts at the oldest event",
+        "--after", metavar="POSITION", type=int, help="start after this position; 0 starts at the oldest event"
     )
     follow.add_argument("--category", help="follow only this category; 'order' matches streams like order-17")
 
@@ -436,14 +398,10 @@ def _tx_arguments(parser: argparse.ArgumentParser) -> None:
     )
     listing.add_argument("--pending", action="store_true", help="only transactions with unfinished branches")
     show = action("show", "show one transaction, and the statements that would finish its branches")
-    doubt = action(
-        "in-doubt", "list unfinished and manually finished branches; exit code 1 if any need attention"
-    )
+    doubt = action("in-doubt", "list unfinished and manually finished branches; exit code 1 if any need attention")
     for sub in (listing, show, doubt):
         sub.add_argument("--json", action="store_true", help="print JSON")
-    resolve = action(
-        "resolve", "abort an undecided transaction, or record that a branch was finished manually"
-    )
+    resolve = action("resolve", "abort an undecided transaction, or record that a branch was finished manually")
     decision = resolve.add_mutually_exclusive_group(required=True)
     decision.add_argument("--commit", dest="is_commit", action="store_true")
     decision.add_argument("--abort", dest="is_commit", action="store_false")
@@ -451,10 +409,7 @@ def _tx_arguments(parser: argparse.ArgumentParser) -> None:
         "--force", action="store_true", help="make the change instead of only showing its consequences"
     )
     forget = action("forget", "remove the record of manually finished branches, once the data is repaired")
-    skip = action(
-        "skip",
-        "after restoring a backup, report transactions that it lacks as unknown rather than aborted",
-    )
+    skip = action("skip", "after restoring a backup, report transactions that it lacks as unknown rather than aborted")
     _restore_arguments(
         skip,
         "time at which the original cluster stopped, by its own clocks, if that may be ahead of this "
@@ -463,9 +418,7 @@ def _tx_arguments(parser: argparse.ArgumentParser) -> None:
     for sub in (resolve, forget):
         sub.add_argument("--branch", metavar="HEX", help="default: all affected branches")
     for sub in (show, resolve, forget):
-        sub.add_argument(
-            "transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts"
-        )
+        sub.add_argument("transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts")
 
 
 def _restore_arguments(parser: argparse.ArgumentParser, not_before: str) -> None:
@@ -479,9 +432,7 @@ def _restore_arguments(parser: argparse.ArgumentParser, not_before: str) -> None
 
 def _setting_arguments(parser: argparse.ArgumentParser, *names: str) -> None:
     """Add `--config` and an option for each setting in `names` to `parser`. `cli.settings` converts the values."""
-    parser.add_argument(
-        "--config", metavar="FILE", help="read settings from this TOML file, such as a member's"
-    )
+    parser.add_argument("--config", metavar="FILE", help="read settings from this TOML file, such as a member's")
     for name in names:
         kind, _, text, default = SETTINGS[name]
         if kind is FLAG:

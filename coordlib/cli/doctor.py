@@ -1,4 +1,6 @@
-"""`coordlib doctor`: check that this machine and its settings are suitable for a member, and that the cluster is healthy."""
+"""
+`coordlib doctor`: check that this machine and its settings are suitable for a member, and that the cluster is healthy.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +54,7 @@ OPEN_FILES_MIN: Final = 4096
 UNFIT_FILE_SYSTEMS: Final = {
     **dict.fromkeys(("tmpfs", "ramfs"), "a restart of the machine erases it. Use a disk"),
     "overlay": "it is deleted with its container. Mount a volume",
-    **dict.fromkeys(
-        ("nfs", "nfs4", "cifs", "smb3"), "its locks and its fsync depend on the network. Use a local disk"
-    ),
+    **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3"), "its locks and its fsync depend on the network. Use a local disk"),
 }
 OK, WARN, FAIL = "ok", "warn", "FAIL"
 
@@ -114,10 +114,7 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
     findings += [*_members(values, surveys[0]), *_loopback(values, surveys[0])]
     if len(surveys) > (cores := os.cpu_count() or 1):
         findings.append(
-            (
-                WARN,
-                f"shards: {len(surveys)} processes share {cores} cores. Shards need a core each to add speed",
-            )
+            (WARN, f"shards: {len(surveys)} processes share {cores} cores. Shards need a core each to add speed")
         )
     for index, survey in enumerate(surveys):
         if node not in survey.statuses:  # a running member is already using its port
@@ -140,9 +137,7 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
         except CoordError as error:
             return [*findings, (FAIL, f"log: {error.message}")]
         write_ms = (time.perf_counter() - begin) * 1000
-        findings.append(
-            (WARN if write_ms > SLOW_SYNC_MS else OK, f"log: a write to etcd takes {write_ms:.1f} ms")
-        )
+        findings.append((WARN if write_ms > SLOW_SYNC_MS else OK, f"log: a write to etcd takes {write_ms:.1f} ms"))
         for name, server in client.status()["servers"].items():
             if "version" in server:
                 findings.append(
@@ -185,9 +180,7 @@ def _curve() -> Finding:
 def _open_files() -> list[Finding]:
     limit = system.open_files_max()
     if limit < OPEN_FILES_MIN:
-        return [
-            (WARN, f"open files: at most {limit}, and each client needs one. Raise the limit (ulimit -Hn)")
-        ]
+        return [(WARN, f"open files: at most {limit}, and each client needs one. Raise the limit (ulimit -Hn)")]
     return []
 
 
@@ -251,9 +244,7 @@ def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
     hosts = {name: address[0] for name, where in values["members"].items() if (address := _address(where))}
     local = [name for name, host in hosts.items() if host in LOCAL_HOSTS]
     if local and len(local) < len(hosts):
-        text = (
-            f"other machines cannot reach {local[0]!r} at {hosts[local[0]]}. Give the address of its machine"
-        )
+        text = f"other machines cannot reach {local[0]!r} at {hosts[local[0]]}. Give the address of its machine"
         findings.append((WARN, f"members: {text}; `bind` says where it listens"))
     return findings
 
@@ -276,7 +267,9 @@ def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
 
 
 def _loopback_address(endpoint: str) -> str:
-    """Return the first address of the host in `endpoint` if it resolves only to loopback addresses, and "" otherwise."""
+    """
+    Return the first address of the host in `endpoint` if it resolves only to loopback addresses, and "" otherwise.
+    """
     try:
         addresses = [str(found[4][0]) for found in socket.getaddrinfo(host_of(endpoint), None)]
     except (OSError, UnicodeError):
@@ -303,11 +296,7 @@ def _listening(endpoint: str) -> list[Finding]:
             listener.bind(target)
     except OSError as exc:
         is_taken = exc.errno == errno.EADDRINUSE
-        advice = (
-            "Does another process use the port?"
-            if is_taken
-            else "In a container, set bind to tcp://0.0.0.0:PORT"
-        )
+        advice = "Does another process use the port?" if is_taken else "In a container, set bind to tcp://0.0.0.0:PORT"
         return [(FAIL, f"listening at {endpoint}: {exc.strerror or exc}. {advice}")]
     return [(OK, f"listening at {endpoint}: the address is free")]
 
@@ -324,10 +313,7 @@ def _peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Finding]:
             socket.create_connection(address, CONNECT_SECONDS).close()
         except OSError as exc:
             findings.append(
-                (
-                    WARN,
-                    f"member {name!r} at {endpoint}: {exc.strerror or exc} (no problem if it is not started yet)",
-                )
+                (WARN, f"member {name!r} at {endpoint}: {exc.strerror or exc} (no problem if it is not started yet)")
             )
         else:
             findings.append((OK, f"member {name!r} at {endpoint}: accepts connections"))
@@ -349,9 +335,7 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
                 return [(FAIL, f"data_dir {directory}: {problem}")]
             count = len(surveys)
             check_shards(existing, count)
-            has_joined = all(
-                _has_joined(values, directory_of(existing, index, count)) for index in range(count)
-            )
+            has_joined = all(_has_joined(values, directory_of(existing, index, count)) for index in range(count))
         with tempfile.TemporaryFile(dir=existing) as file:
             for _ in range(SYNCS):
                 start = time.perf_counter()
@@ -365,15 +349,10 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
         return [(FAIL, f"data_dir: {error.message}")]
     times_ms.sort()
     median, worst = times_ms[len(times_ms) // 2], times_ms[-1]
-    text = (
-        f"data_dir {directory}: fdatasync takes {median:.2f} ms (median), {worst:.2f} ms (worst of {SYNCS})"
-    )
+    text = f"data_dir {directory}: fdatasync takes {median:.2f} ms (median), {worst:.2f} ms (worst of {SYNCS})"
     speed = (OK, text)
     if worst > SLOW_SYNC_MS:
-        speed = (
-            WARN,
-            f"{text}: a member loses the leadership if a write takes longer than an election timeout",
-        )
+        speed = (WARN, f"{text}: a member loses the leadership if a write takes longer than an election timeout")
     problems = [disk_problem(shutil.disk_usage(existing).free)]
     if has_joined and not any(survey.statuses for survey in surveys):
         problems.append("it belongs to a cluster of which no member answers. Start the members")
@@ -400,9 +379,7 @@ def _foreign_file_problem(directory: str) -> str:
                 status = os.lstat(path := os.path.join(folder, name))
                 if status.st_uid != user and not status.st_mode & (stat.S_IRGRP | stat.S_IROTH):
                     owner = system.describe_user(status.st_uid)
-                    return (
-                        f"{path} belongs to the user {owner}: run {ownership.chown_command(directory, user)}"
-                    )
+                    return f"{path} belongs to the user {owner}: run {ownership.chown_command(directory, user)}"
     return ""
 
 

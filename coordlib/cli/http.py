@@ -57,9 +57,7 @@ def serving(application: ASGIApp, address: str) -> Iterator[str]:
     try:
         listener = socket.create_server((host.strip("[]"), int(port)), family=family, dualstack_ipv6=is_dual)
     except OSError as error:
-        raise StartError(
-            f"cannot listen at {address}: {error.strerror}. Give --http another address"
-        ) from error
+        raise StartError(f"cannot listen at {address}: {error.strerror}. Give --http another address") from error
     config = uvicorn.Config(
         application,
         http=_LimitedProtocol,

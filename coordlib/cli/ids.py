@@ -56,9 +56,7 @@ FORMS: Final[dict[str, tuple[Callable[[str], int], Callable[[int], str]]]] = {
 
 
 def run(arguments: argparse.Namespace) -> int:
-    action: Callable[[argparse.Namespace], int] = {"inspect": _inspect, "mint": _mint, "skip": _skip}[
-        arguments.action
-    ]
+    action: Callable[[argparse.Namespace], int] = {"inspect": _inspect, "mint": _mint, "skip": _skip}[arguments.action]
     return action(arguments)
 
 
@@ -83,9 +81,7 @@ def _mint(arguments: argparse.Namespace) -> int:
     write = FORMS[arguments.form][1]
     if arguments.worker is not None:
         if arguments.name is not None:
-            raise UsageError(
-                "give --worker to mint without a cluster, or --name to mint with one, but not both"
-            )
+            raise UsageError("give --worker to mint without a cluster, or --name to mint with one, but not both")
         alone = standalone(worker=arguments.worker, layout=_preset(arguments) or DEFAULT)
         _print(_blocks(alone.mint_many, alone.layout, arguments.count), write)
         return 0
@@ -118,9 +114,7 @@ def _skip(arguments: argparse.Namespace) -> int:
     with Client(arguments) as client:
         date_ms, ahead_ms = _latest_time(client)
         newest_ms = max(wall_ms(), not_before_ms, date_ms)
-        floor_ms, is_raised = client.command(
-            IdWindows.skip.encode(newest_ms + ahead_ms + WINDOW_MS_MAX + ROUNDING_MS)
-        )
+        floor_ms, is_raised = client.command(IdWindows.skip.encode(newest_ms + ahead_ms + WINDOW_MS_MAX + ROUNDING_MS))
     floor = datetime.fromtimestamp(floor_ms / 1000, UTC).isoformat(timespec="seconds")
     if not is_raised:
         show(f"nothing to do: all windows before {floor} are already skipped")
@@ -156,8 +150,8 @@ def _latest_time(client: Client) -> tuple[int, int]:
     """
     Return two values in milliseconds that limit the timestamps of the ids issued so far.
 
-    The first is the latest clock reading of any id generator, counted from 1970. The second is the maximum amount by which a
-    lease may run ahead of that clock.
+    The first is the latest clock reading of any id generator, counted from 1970. The second is the maximum amount by
+    which a lease may run ahead of that clock.
     """
     latest_ms, after = 0, None
     while True:

@@ -42,7 +42,11 @@ _UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run `coordlib keys`. Return exit code 1 if a member or client does not have the current secrets yet, and 0 otherwise."""
+    """
+    Run `coordlib keys`.
+
+    Return exit code 1 if a member or client does not have the current secrets yet, and 0 otherwise.
+    """
     if arguments.action == "new":
         show(generate_secret(os.urandom))
         return 0
@@ -53,9 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
     if is_rotating:
         arguments.secret_file = arguments.secret_file or os.environ.get("COORDLIB_SECRET_FILE")
         if not arguments.secret_file:
-            raise ConfigError(
-                "this command changes the file that holds the current secret: give --secret-file FILE"
-            )
+            raise ConfigError("this command changes the file that holds the current secret: give --secret-file FILE")
     settings = client_settings(arguments, f"keys-{os.getpid()}")
     keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=not is_rotating)
     ids = [id.hex() for id in keys.epoch_ids]
@@ -66,17 +68,11 @@ def run(arguments: argparse.Namespace) -> int:
         obstacles += by_shard([_client_obstacles(survey) for survey in surveys])
     if obstacles or not is_rotating:
         rows = sorted(
-            {
-                (name, " ".join(_reported(survey, name, "ids")) or "-")
-                for survey in surveys
-                for name in survey.endpoints
-            }
+            {(name, " ".join(_reported(survey, name, "ids")) or "-") for survey in surveys for name in survey.endpoints}
         )
         show(*format_table([("member", "ids of its secrets"), *rows, ("(yours)", " ".join(ids))]), "")
     if obstacles:
-        show(
-            "Nothing was changed:" if is_rotating else "Not done yet:", *(f"  - {text}" for text in obstacles)
-        )
+        show("Nothing was changed:" if is_rotating else "Not done yet:", *(f"  - {text}" for text in obstacles))
         return 1
     if is_rotating:
         _rotate(arguments.secret_file, settings.secrets, is_finishing=arguments.finish)
@@ -111,7 +107,8 @@ def _expiry_ms(text: str) -> int:
         expiry = None
     if expiry is None or expiry.tzinfo is None:
         raise UsageError(
-            f"--expires must be a duration like 90d, 12h or 30m, or a time with a zone like 2030-01-31T12:00Z, not {text!r}"
+            "--expires must be a duration like 90d, 12h or 30m, or a time with a zone like 2030-01-31T12:00Z, "
+            f"not {text!r}"
         )
     if expiry <= now:
         raise UsageError(f"--expires {text} is not in the future, so the key would never work")
@@ -154,17 +151,11 @@ def _rotate(path: str, secrets: Sequence[str], *, is_finishing: bool) -> None:
     if not is_finishing and len(secrets) > 1:
         raise UsageError(f"{path} has a new secret already. Next: `coordlib keys rotate --finish`")
     try:
-        _replace(
-            Path(path).resolve(), secrets[:1] if is_finishing else [generate_secret(os.urandom), *secrets]
-        )
+        _replace(Path(path).resolve(), secrets[:1] if is_finishing else [generate_secret(os.urandom), *secrets])
     except OSError as error:
-        raise ConfigError(
-            f"cannot replace {path}: {error.strerror}. Use a copy in a directory of your own"
-        ) from error
+        raise ConfigError(f"cannot replace {path}: {error.strerror}. Use a copy in a directory of your own") from error
     last = (
-        "`coordlib keys status`. The old secret works until then"
-        if is_finishing
-        else "`coordlib keys rotate --finish`"
+        "`coordlib keys status`. The old secret works until then" if is_finishing else "`coordlib keys rotate --finish`"
     )
     show(
         f"{path} now has {'only the new secret' if is_finishing else 'a new secret and the old one'}. Next:",

@@ -25,9 +25,7 @@ def run(arguments: argparse.Namespace) -> int:
             text = f"lock {name!r} was taken from its holders" if was_held else _not_held(client, name)
             show(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
             return 0
-        rows = (
-            _list(client) if name is None else [each._asdict() for each in _lock(client, name).contenders()]
-        )
+        rows = _list(client) if name is None else [each._asdict() for each in _lock(client, name).contenders()]
         if arguments.json:
             show(json.dumps(rows))
         elif not rows:

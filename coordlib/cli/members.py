@@ -15,7 +15,11 @@ __all__ = ["run"]
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Apply the requested membership change, then print the members. Return 1 if the change does not complete in time."""
+    """
+    Apply the requested membership change, then print the members.
+
+    Return 1 if the change does not complete in time.
+    """
     code = 0
     with Client(arguments) as client:
         try:

@@ -24,14 +24,7 @@ from coordlib.monitoring.health import by_shard
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.loop import wall_ms
 from coordlib.node.process.directory import owner_problem
-from coordlib.node.process.restore import (
-    known_endpoints,
-    load_directory,
-    needs_repair,
-    open_directory,
-    repair,
-    restore,
-)
+from coordlib.node.process.restore import known_endpoints, load_directory, needs_repair, open_directory, repair, restore
 from coordlib.sharding import check_count, directory_of, endpoint_of, group_of
 from coordlib.storage.backups import BackupStream, read_backup
 from coordlib.storage.base import LogStorage
@@ -47,13 +40,7 @@ STDIN, STDOUT, STDERR = 0, 1, 2
 
 
 def run(arguments: argparse.Namespace) -> int:
-    commands = {
-        "transfer": _transfer,
-        "backup": _backup,
-        "restore": _restore,
-        "repair": _repair,
-        "move": _move,
-    }
+    commands = {"transfer": _transfer, "backup": _backup, "restore": _restore, "repair": _repair, "move": _move}
     try:
         commands[arguments.command](arguments)
     except OSError as error:
@@ -87,8 +74,8 @@ def _open_stream(path: str) -> BinaryIO | None:
     if _names_descriptor(path, STDOUT):
         if os.isatty(STDOUT):
             raise UsageError(
-                "standard output is a terminal, which would damage the backup. Redirect it to a file, and run `kubectl exec` "
-                "or `docker exec` without -t"
+                "standard output is a terminal, which would damage the backup. Redirect it to a file, and run "
+                "`kubectl exec` or `docker exec` without -t"
             )
         if (
             sys.stderr is not None
@@ -96,7 +83,8 @@ def _open_stream(path: str) -> BinaryIO | None:
             and not _names_descriptor(os.devnull, STDOUT)
         ):
             raise UsageError(
-                "standard error goes to the same place as standard output, so messages would damage the backup. Remove 2>&1"
+                "standard error goes to the same place as standard output, so messages would damage the backup. "
+                "Remove 2>&1"
             )
         return open(STDOUT, "wb", closefd=False)
     if os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode):
@@ -128,8 +116,8 @@ def _restore(arguments: argparse.Namespace) -> None:
     if not arguments.original_is_stopped:
         raise UsageError(
             f"{name} is intact; nothing was restored yet. All writes after this backup will be lost. If the "
-            "original cluster still runs, both will grant the same locks. Stop its members and applications for good, then "
-            "repeat this with --original-is-stopped"
+            "original cluster still runs, both will grant the same locks. Stop its members and applications for good, "
+            "then repeat this with --original-is-stopped"
         )
     if values.get("log"):
         with stored_cluster(values["log"], values["name"], values.get("secret")) as stored:
@@ -147,7 +135,9 @@ def _restore(arguments: argparse.Namespace) -> None:
 
 
 class _Survivor:
-    """One shard of a stopped member, with its stored data and the statuses that the other members report for the shard."""
+    """
+    One shard of a stopped member, with its stored data and the statuses that the other members report for the shard.
+    """
 
     def __init__(self, storage: LogStorage, values: dict[str, Any], shard: int, seconds: float) -> None:
         self.storage = storage
@@ -157,12 +147,14 @@ class _Survivor:
         statuses = _query_statuses(values, shard, known_endpoints(self.found.identity, self.machine), seconds)
         _refuse_leader(statuses)
         cluster_id = self.found.identity.cluster_uuid.hex()
-        self.alive = {
-            name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id
-        }
+        self.alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
 
     def loss(self) -> str:
-        """Describe what a repair would lose. Raise `UsageError` if a running member has a newer log and would lose less."""
+        """
+        Describe what a repair would lose.
+
+        Raise `UsageError` if a running member has a newer log and would lose less.
+        """
         node, (group,) = self.node, self.found.groups.values()
         end = group.entries[-1] if group.entries else group.snapshot
         assert end is not None
@@ -206,9 +198,7 @@ def _repair(arguments: argparse.Namespace) -> None:
             flush=True,
         )
         if not arguments.majority_is_lost:
-            raise UsageError(
-                "nothing was changed. If they are lost for good, repeat this with --majority-is-lost"
-            )
+            raise UsageError("nothing was changed. If they are lost for good, repeat this with --majority-is-lost")
         for shard in shards:
             repair(shard.storage, shard.found, shard.machine, wall_ms(), not_before_ms)
     show(f"repaired {directory}")
@@ -244,11 +234,13 @@ def _move(arguments: argparse.Namespace) -> None:
     show(f"{directory} is closed: no member starts there any more")
     if awaited:
         show(
-            f"The move is NOT complete yet. Now run the same command at {' or '.join(awaited)}, even if it ran there before"
+            f"The move is NOT complete yet. Now run the same command at {' or '.join(awaited)}, "
+            "even if it ran there before"
         )
     else:
         show(
-            f"The move is complete. All locks are free. Start the applications with the log {stored.address}, without data_dir"
+            f"The move is complete. All locks are free. Start the applications with the log {stored.address}, "
+            "without data_dir"
         )
 
 
@@ -310,15 +302,16 @@ def _refuse_leader(statuses: dict[str, dict[str, Any]]) -> None:
     for status in statuses.values():
         if status.get("leader"):
             raise UsageError(
-                f"the cluster is running, and {status['leader']} leads it. Nothing was changed. For a member that has lost "
-                "its disk, use `coordlib members replace`"
+                f"the cluster is running, and {status['leader']} leads it. Nothing was changed. For a member that has "
+                "lost its disk, use `coordlib members replace`"
             )
 
 
 def _print_next_steps(values: dict[str, Any], machine: Machine) -> None:
     node = values["node"]
     show(
-        f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. All locks are free.",
+        f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. "
+        "All locks are free.",
         f"1. Start {node}.",
         "2. Start the other members with empty directories, and add them:",
     )

@@ -49,8 +49,7 @@ def _request_stop(_signal: int, _frame: FrameType | None) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run a member until SIGTERM or SIGINT arrives, then return 0. If the member fails, raise its error."""
     logging.basicConfig(
-        level=logging.INFO if arguments.verbose else logging.WARNING,
-        format="%(asctime)s %(levelname)s %(message)s",
+        level=logging.INFO if arguments.verbose else logging.WARNING, format="%(asctime)s %(levelname)s %(message)s"
     )
     values = member_arguments(arguments)
     values.setdefault("start_timeout", START_SECONDS)
@@ -62,8 +61,8 @@ def run(arguments: argparse.Namespace) -> int:
         for number in (signal.SIGTERM, signal.SIGINT):
             stack.callback(signal.signal, number, signal.signal(number, _request_stop))
         try:
-            # Run the member directly in this process if possible. That rules out a sharded member, which needs a process for
-            # each shard, and a member without a directory. The cluster object runs those instead.
+            # Run the member directly in this process if possible. That rules out a sharded member, which needs a
+            # process for each shard, and a member without a directory. The cluster object runs those instead.
             is_here = values.get("shards", 1) == 1 and settings.directory is not None
             driver = stack.enter_context(_serving(settings)) if is_here else None
             stack.callback(cluster.close)
@@ -86,7 +85,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 @contextmanager
 def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
-    """Run the member in this process during the `with` block, taking over from any member that an application has started."""
+    """
+    Run the member in this process during the `with` block, taking over from any member that an application has started.
+    """
     settings = settings.with_directory()
     directory = MemberDirectory(settings)
     with ExitStack() as stack:
@@ -98,9 +99,7 @@ def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
             deadline = time.monotonic() + 2 * STOP_SECONDS
             while (lock := directory.try_lock()) is None:
                 last = directory.read_run()
-                if (
-                    last.is_running and last.version and last.version.is_pinned
-                ) or time.monotonic() > deadline:
+                if (last.is_running and last.version and last.version.is_pinned) or time.monotonic() > deadline:
                     raise StartError(f"{directory.path} is in use: {directory.describe_holder()}")
                 time.sleep(POLL_SECONDS)
         except OSError as error:
@@ -125,9 +124,7 @@ def _watch_member(driver: ServerDriver, settings: MemberSettings) -> None:
     while not driver.wait_for_start(POLL_SECONDS):
         if monotonic_ms() >= deadline_ms:
             why = "\n  - ".join(driver.stats().get("problems", ()))
-            raise StartError(
-                f"the node did not start within {settings.timing.start_timeout_ms / 1000:g} s: {why}"
-            )
+            raise StartError(f"the node did not start within {settings.timing.start_timeout_ms / 1000:g} s: {why}")
     if driver.error is None:
         _announce(driver.stats(), settings)
     while driver.error is None:

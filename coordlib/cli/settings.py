@@ -7,14 +7,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from coordlib.config.model import ClientSettings, milliseconds
-from coordlib.config.sources import (
-    SETTINGS,
-    convert,
-    load_client,
-    load_member,
-    make_client_settings,
-    option_of,
-)
+from coordlib.config.sources import SETTINGS, convert, load_client, load_member, make_client_settings, option_of
 from coordlib.errors import StartError
 from coordlib.system import fork
 
@@ -38,7 +31,8 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
     """
     Return the client settings for a command.
 
-    This works like `connect`, except that `--timeout` sets both timeouts, and that members can be discovered through etcd.
+    This works like `connect`, except that `--timeout` sets both timeouts, and that members can be discovered through
+    etcd.
 
     Raises:
         ConfigError: A setting is missing, unknown or invalid.
@@ -50,8 +44,7 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
             values["endpoints"] = stored.endpoints()
         if not values["endpoints"]:
             raise StartError(
-                f"no member of cluster {values['cluster']!r} is running, according to {stored.address}: "
-                "start one"
+                f"no member of cluster {values['cluster']!r} is running, according to {stored.address}: start one"
             )
     return make_client_settings(values, name)
 
@@ -59,9 +52,7 @@ def client_settings(arguments: argparse.Namespace, name: str) -> ClientSettings:
 def local_member_arguments(arguments: argparse.Namespace) -> dict[str, Any] | None:
     """Return the keyword arguments for `Cluster` if the settings include a `local_dir`, or None if they do not."""
     given = _client_options(arguments)
-    return (
-        load_member(given, arguments.config) if "data_dir" in load_client(given, arguments.config) else None
-    )
+    return load_member(given, arguments.config) if "data_dir" in load_client(given, arguments.config) else None
 
 
 def stored_cluster(url: str, cluster: str, secret: object) -> closing[StoredCluster]:

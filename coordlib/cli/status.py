@@ -42,36 +42,19 @@ def run(arguments: argparse.Namespace) -> int:
         show(json.dumps({"cluster": settings.cluster, "members": {}, "problems": reasons}))
         return 2
     if arguments.json:
-        answer = {
-            "cluster": settings.cluster,
-            "members": surveys[0].statuses,
-            "problems": problems_of(surveys),
-        }
+        answer = {"cluster": settings.cluster, "members": surveys[0].statuses, "problems": problems_of(surveys)}
         shards = {"shards": [survey.statuses for survey in surveys]} if len(surveys) > 1 else {}
         show(json.dumps({**answer, **shards}, sort_keys=True))
     else:
         show(*render(*surveys))
-    are_named_up = all(
-        names.get(named) in survey.statuses for named in settings.endpoints for survey in surveys
-    )
+    are_named_up = all(names.get(named) in survey.statuses for named in settings.endpoints for survey in surveys)
     are_all_up = not any(survey.silent for survey in surveys)  # the settings may name former members
     return 0 if all(survey.leader for survey in surveys) and (are_named_up or are_all_up) else 1
 
 
 def render(*surveys: Survey) -> list[str]:
     """Format the status as lines of text, with a table of the members followed by any problems."""
-    columns = (
-        "shard",
-        "member",
-        "role",
-        "term",
-        "commit",
-        "applied",
-        "lag",
-        "sessions",
-        "clients",
-        "endpoint",
-    )
+    columns = ("shard", "member", "role", "term", "commit", "applied", "lag", "sessions", "clients", "endpoint")
     rows = [
         (index, name, survey.role(name), *_numbers(survey, name), where)
         for index, survey in enumerate(surveys)
@@ -96,7 +79,4 @@ def _numbers(survey: Survey, name: str) -> list[object]:
     status = dict(survey.statuses.get(name, {}))
     if "applied_index" in status:
         status["lag"] = survey.lag(name)
-    return [
-        status.get(key, "-")
-        for key in ("term", "commit_index", "applied_index", "lag", "sessions", "clients")
-    ]
+    return [status.get(key, "-") for key in ("term", "commit_index", "applied_index", "lag", "sessions", "clients")]

@@ -107,15 +107,12 @@ class _TxClient(Client):
     def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[Any]:
         """Yield the transaction decisions that the cluster still retains, oldest first."""
         return self.rows(
-            lambda after: Transactions.listing.encode(after, PAGE, is_only_pending),
-            after=after,
-            to=ALL_LISTED,
+            lambda after: Transactions.listing.encode(after, PAGE, is_only_pending), after=after, to=ALL_LISTED
         )
 
     def heuristics(self) -> Iterator[_Heuristic]:
         rows = self.rows(
-            lambda after: Transactions.heuristics_listing.encode(after, PAGE),
-            key=lambda row: (row[0], row[1]),
+            lambda after: Transactions.heuristics_listing.encode(after, PAGE), key=lambda row: (row[0], row[1])
         )
         return (_Heuristic(*row) for row in rows)
 
@@ -273,9 +270,7 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
         show(json.dumps(answer))
     else:
         for age_ms, branch in pending:
-            show(
-                f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}"
-            )
+            show(f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}")
         for note in notes:
             show(f"{text_of(note.gtid)}  ended by hand: {_describe_heuristic(note)}")
         if not pending and not notes:
@@ -306,9 +301,7 @@ def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
     state = client.state(gtid)
     name = None if bqual is None else BranchName.unpack(bqual)
     if bqual is not None and name is None:
-        raise UsageError(
-            f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`"
-        )
+        raise UsageError(f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`")
     if state.status is TxStatus.NONE:
         return _abort(arguments, client, state)
     return _record(arguments, client, state, bqual)
@@ -361,8 +354,8 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
             Transactions.heuristic.encode(state.gtid, branch.bqual, outcome.value, client.who), to=ALL_HIGHEST
         )
         show(
-            f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there (if the "
-            "outcome is unknown, recovery does it):",
+            f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there "
+            "(if the outcome is unknown, recovery does it):",
             *client.statements(branch, is_commit=arguments.is_commit),
         )
     show(f"after the repair, run: coordlib tx forget {name}")
@@ -376,9 +369,7 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
     state = client.state(gtid)
     notes = [note for note in state.heuristics if bqual in (None, note.bqual)]
     if not notes:
-        advice = (
-            ". Unfinished branches cannot be forgotten: see `coordlib tx resolve`" if state.pending else ""
-        )
+        advice = ". Unfinished branches cannot be forgotten: see `coordlib tx resolve`" if state.pending else ""
         raise KeyMissing(f"transaction {text_of(gtid)} has no branch that was ended by hand{advice}")
     for note in notes:
         client.command(Transactions.heuristic.encode(gtid, note.bqual, "", client.who), to=ALL_HIGHEST)
@@ -400,7 +391,8 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
         show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")
         return 0
     show(
-        f"transactions from before {horizon} that are not in this log now have an unknown outcome, and recovery leaves their "
+        f"transactions from before {horizon} that are not in this log now have an unknown outcome, "
+        "and recovery leaves their "
         "prepared branches alone. Applications may run now. Compare the databases for each such branch, then use "
         "`coordlib tx show` and `coordlib tx resolve`"
     )
@@ -411,7 +403,9 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _is_unlisted(bqual: bytes, state: _State) -> bool:
-    """Return True if `bqual` is a callee's branch that the commit decision does not list, and so must be rolled back."""
+    """
+    Return True if `bqual` is a callee's branch that the commit decision does not list, and so must be rolled back.
+    """
     name = BranchName.unpack(bqual)
     is_pending = any(branch.bqual == bqual for branch in state.pending)
     return state.status is TxStatus.COMMITTED and name is not None and name.execution != 0 and not is_pending
@@ -422,9 +416,7 @@ def _advice(bqual: bytes, state: _State) -> str:
     if state.status is TxStatus.NONE and state.is_initiator_alive:
         return "this branch waits for its initiator, which is alive"
     if state.status is TxStatus.UNKNOWN:
-        return (
-            "compare this branch with the other databases of the transaction, then use `coordlib tx resolve`"
-        )
+        return "compare this branch with the other databases of the transaction, then use `coordlib tx resolve`"
     if _is_unlisted(bqual, state):
         return "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back"
     return "any process that has registered this database ends the branch within half a minute"

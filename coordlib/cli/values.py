@@ -24,9 +24,7 @@ def parse_json(text: str, advice: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise UsageError(
-            f"{text!r:.60} is not valid JSON ({error}). Nothing was written. {advice}"
-        ) from error
+        raise UsageError(f"{text!r:.60} is not valid JSON ({error}). Nothing was written. {advice}") from error
 
 
 def to_json(value: Any) -> str:
@@ -34,9 +32,7 @@ def to_json(value: Any) -> str:
     text = json.dumps(_plain(value), ensure_ascii=False)
     if text.isprintable():
         return text
-    return "".join(
-        character if character.isprintable() else json.dumps(character)[1:-1] for character in text
-    )
+    return "".join(character if character.isprintable() else json.dumps(character)[1:-1] for character in text)
 
 
 def _plain(value: Any) -> Any:
@@ -49,9 +45,7 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, str | int | float | None) else str(value)
 
 
-def named_rows(
-    client: Client, listing: Any, columns: Iterable[str], prefix: str | None
-) -> Iterator[dict[str, Any]]:
+def named_rows(client: Client, listing: Any, columns: Iterable[str], prefix: str | None) -> Iterator[dict[str, Any]]:
     """Yield a dict for each row of `listing` whose name starts with `prefix`."""
     for name, *rest in client.named(listing):
         text = name.decode("utf-8", "backslashreplace")
@@ -60,7 +54,11 @@ def named_rows(
 
 
 def print_rows(arguments: argparse.Namespace, rows: Iterable[dict[str, Any]], empty: str) -> None:
-    """Print as many rows as the `-n` option allows, as a table or as a JSON list. If a table has no rows, print `empty`."""
+    """
+    Print as many rows as the `-n` option allows, as a table or as a JSON list.
+
+    If a table has no rows, print `empty`.
+    """
     found = list(islice(rows, arguments.count + 1))
     shown = found[: arguments.count]
     if arguments.json:

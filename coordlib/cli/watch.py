@@ -32,9 +32,7 @@ def watch(settings: ClientSettings) -> int:
     If the output is not a terminal, print each frame after the previous one.
     """
     console = Console()
-    screen = (
-        Live(console=console, screen=True, auto_refresh=False) if console.is_interactive else nullcontext()
-    )
+    screen = Live(console=console, screen=True, auto_refresh=False) if console.is_interactive else nullcontext()
     with suppress(KeyboardInterrupt), closing(MonitoringClient(settings)) as observer, screen as live:
         while True:
             picture = draw(take_overview(observer), console)
@@ -55,9 +53,7 @@ def draw(overview: Overview, console: Console) -> Group:
     ]
     parts: list[RenderableType] = [
         Text.assemble(
-            (f" {overview.health} ", f"reverse {colour}"),
-            (f" {overview.cluster}: ", "bold"),
-            overview.headline,
+            (f" {overview.health} ", f"reverse {colour}"), (f" {overview.cluster}: ", "bold"), overview.headline
         ),
         Text("   ".join([time.strftime("%X"), *totals]), "dim"),
         *(Text(f"! {text}", colour) for text in overview.problems),

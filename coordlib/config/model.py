@@ -19,13 +19,7 @@ from coordlib.errors import ConfigError
 from coordlib.sharding import directory_of, endpoint_of, group_of
 from coordlib.system.ownership import private_directory
 
-__all__ = [
-    "ClientSettings",
-    "EtcdAddress",
-    "MemberSettings",
-    "Timing",
-    "Tuning",
-]
+__all__ = ["ClientSettings", "EtcdAddress", "MemberSettings", "Timing", "Tuning"]
 
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
@@ -100,9 +94,7 @@ def milliseconds(seconds: object, setting: str, *, low: int = 1, high: int = 86_
         raise ConfigError(f"{setting} must be a number of seconds; got {seconds!r}")
     value = round(seconds * 1000) if seconds == seconds and abs(seconds) < 1e9 else -1
     if not low <= value <= high:
-        raise ConfigError(
-            f"{setting} must be between {low / 1000:g} and {high / 1000:g} seconds; got {seconds!r}"
-        )
+        raise ConfigError(f"{setting} must be between {low / 1000:g} and {high / 1000:g} seconds; got {seconds!r}")
     return value
 
 
@@ -146,8 +138,8 @@ class Timing:
             )
         if self.session_ttl_ms < 2 * self.election_ms_max:
             raise ConfigError(
-                f"session_ttl of {self.session_ttl_ms} ms would expire during one election ({self.election_ms_max} ms): "
-                f"use at least {2 * self.election_ms_max / 1000:g} seconds"
+                f"session_ttl of {self.session_ttl_ms} ms would expire during one election ({self.election_ms_max} "
+                f"ms): use at least {2 * self.election_ms_max / 1000:g} seconds"
             )
         if not 0 <= self.drift_percent <= 20:
             raise ConfigError(f"drift_bound must be between 0 and 0.2; got {self.drift_percent / 100}")
@@ -196,9 +188,17 @@ class Tuning:
     """The member with the highest priority leads. A member with priority 0 leads only while no other member can."""
 
     requests_pending_max: int = 8192
-    """The maximum number of unanswered requests from this process's application. Further requests raise `Overloaded`."""
+    """
+    The maximum number of unanswered requests from this process's application.
+
+    Further requests raise `Overloaded`.
+    """
     requests_unanswered_max: int = 1000
-    """The maximum number of commands in flight from this process. Further ones wait. Must be below `Limits.replies_max`."""
+    """
+    The maximum number of commands in flight from this process.
+
+    Further ones wait. Must be below `Limits.replies_max`.
+    """
     queries_unanswered_max: int = 128
     """The maximum number of queries in flight from this process to the leader. Further ones wait."""
     slice_size_bytes: int = 2 << 20
@@ -210,11 +210,23 @@ class Tuning:
     unapplied_size_bytes_max: int = 2 << 20
     """Once the leader's unapplied commands reach this total size, all but the smallest commands have to wait."""
     calls_pending_max: int = 8192
-    """The limit on unanswered service calls, for each of sent, forwarded and received. Further calls raise `Overloaded`."""
+    """
+    The limit on unanswered service calls, for each of sent, forwarded and received.
+
+    Further calls raise `Overloaded`.
+    """
     clients_max: int = 20_000
-    """The maximum number of clients attached to a member. Beyond it, the oldest client is detached and has to reattach."""
+    """
+    The maximum number of clients attached to a member.
+
+    Beyond it, the oldest client is detached and has to reattach.
+    """
     requests_held_max: int = 20_000
-    """The limit on requests queued until a new leader is ready, and on reads being confirmed. Further ones are refused."""
+    """
+    The limit on requests queued until a new leader is ready, and on reads being confirmed.
+
+    Further ones are refused.
+    """
     lock_waits_max: int = 100_000
     """The maximum number of lock requests waiting on the leader. Further requests raise `Overloaded`."""
     local_waits_max: int = 100_000
@@ -234,9 +246,17 @@ class Tuning:
     """The maximum number of past views of maps that the leader keeps for callers that read them page by page."""
 
     eventual_size_bytes_max: int = 256 << 20
-    """The size limit for all eventual maps in this process, including remembered deletions. Beyond it, writes are refused."""
+    """
+    The size limit for all eventual maps in this process, including remembered deletions.
+
+    Beyond it, writes are refused.
+    """
     eventual_memory_ms: int = 3 * 24 * 3600 * 1000
-    """How long eventual maps remember deletions. A member that was disconnected for longer reloads them from the others."""
+    """
+    How long eventual maps remember deletions.
+
+    A member that was disconnected for longer reloads them from the others.
+    """
 
     etcd_events_limit: int = 64 << 20
     """The maximum total size in bytes of the retained events, if the log is in etcd. Further appends are refused."""
@@ -262,7 +282,11 @@ class Tuning:
     probe_size_bytes_max: int = 1 << 16
     """The maximum size of the entries in an AppendEntries message to a follower whose log position is not known yet."""
     inflight_messages_max: int = 64
-    """The maximum number of unanswered AppendEntries messages per follower. At the limit, the leader waits for a reply."""
+    """
+    The maximum number of unanswered AppendEntries messages per follower.
+
+    At the limit, the leader waits for a reply.
+    """
     uncommitted_size_bytes_max: int = 32 << 20
     """The maximum total size of uncommitted entries. Further commands raise `Overloaded`."""
     committed_entries_max: int = 4096
@@ -305,12 +329,10 @@ class EtcdAddress:
         match = re.fullmatch(_ETCD_URL, url) if isinstance(url, str) else None
         if match is None:
             raise ConfigError(
-                "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or etcds://user:password@host/path?ca_file=ca.pem. "
-                "In a password, write @ / ? % as %40 %2F %3F %25"
+                "log must look like etcd://10.0.0.1:2379,10.0.0.2:2379 or "
+                "etcds://user:password@host/path?ca_file=ca.pem. In a password, write @ / ? % as %40 %2F %3F %25"
             )
-        servers = [
-            (host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, match["servers"])
-        ]
+        servers = [(host.strip("[]"), int(port or 2379)) for host, port in re.findall(_SERVER, match["servers"])]
         if not all(0 < port < 65536 for _, port in servers):
             raise ConfigError("log: a port must be between 1 and 65535")
         options = [option.partition("=") for option in (match["options"] or "").split("&") if option]
@@ -376,9 +398,7 @@ class MemberSettings:
             return
         check_name(self.node, "node")
         if not isinstance(self.members, Mapping) or not self.members:
-            raise ConfigError(
-                "members must be a mapping of every member's name to its endpoint, including this node"
-            )
+            raise ConfigError("members must be a mapping of every member's name to its endpoint, including this node")
         if len(self.members) > MEMBERS_MAX:
             raise ConfigError(
                 f"{len(self.members)} members: a cluster has at most {MEMBERS_MAX}; attach the others with connect()"
@@ -429,7 +449,11 @@ class MemberSettings:
 
     @property
     def endpoint(self) -> str:
-        """This member's endpoint. If the log is in etcd and no endpoint was configured, the port is 0 until start-up."""
+        """
+        This member's endpoint.
+
+        If the log is in etcd and no endpoint was configured, the port is 0 until start-up.
+        """
         return self.members.get(self.node, "tcp://0.0.0.0:0")
 
     @property

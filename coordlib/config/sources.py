@@ -2,7 +2,8 @@
 The table of all settings, and the code that reads them from arguments, a TOML file and the environment.
 
 The sources take precedence in that order, and command-line options count as arguments. This module only converts
-values, which the classes in `coordlib.config.model` then validate. `local_dir` replaces all the settings that identify a cluster.
+values, which the classes in `coordlib.config.model` then validate. `local_dir` replaces all the settings that identify
+a cluster.
 """
 
 from __future__ import annotations
@@ -68,7 +69,8 @@ class Setting(NamedTuple):
     """
     The definition of one setting.
 
-    Its key in `SETTINGS` is also its argument name and its TOML key. `option_of` and `variable_of` derive its other names.
+    Its key in `SETTINGS` is also its argument name and its TOML key. `option_of` and `variable_of` derive its other
+    names.
     """
 
     kind: SettingType
@@ -112,14 +114,7 @@ _ADDRESSES: Final = ("endpoints", "members", "log")
 
 NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET, *_ADDRESSES)
 
-_TIMES: Final = (
-    "heartbeat",
-    "election_timeout",
-    "session_ttl",
-    "drift_bound",
-    "request_timeout",
-    "start_timeout",
-)
+_TIMES: Final = ("heartbeat", "election_timeout", "session_ttl", "drift_bound", "request_timeout", "start_timeout")
 _CLIENT_DEFAULTS: Final = {name: row.default for name, row in SETTINGS.items()} | {"start_timeout": 10.0}
 _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
@@ -137,15 +132,13 @@ def variable_of(name: str) -> str:
 
 
 def load_member(
-    arguments: Mapping[str, object],
-    path: FilePath | None = None,
-    environment: Mapping[str, str] | None = None,
+    arguments: Mapping[str, object], path: FilePath | None = None, environment: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
     """
     Return a member's settings as keyword arguments for `Cluster`.
 
-    The settings come from `arguments`, the TOML file `path` and the environment, in that order of precedence. Arguments that
-    are None are ignored.
+    The settings come from `arguments`, the TOML file `path` and the environment, in that order of precedence. Arguments
+    that are None are ignored.
 
     Raises:
         ConfigError: A setting is missing, unknown or malformed, or a file cannot be read.
@@ -223,7 +216,9 @@ def _load(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """Merge the settings from the arguments, the file and the environment, then expand `local_dir` and `secret_file`."""
+    """
+    Merge the settings from the arguments, the file and the environment, then expand `local_dir` and `secret_file`.
+    """
     names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
     values = _read_environment(os.environ if environment is None else environment, names)
     in_file = {} if path is None else _read_file(os.fspath(path), names)
@@ -242,9 +237,7 @@ def _load(
         values |= _local_cluster(os.path.abspath(values.pop("local_dir")))
     if "secret_file" in values:
         if "secret" in values:
-            raise ConfigError(
-                "give either secret (COORDLIB_SECRET) or secret_file (COORDLIB_SECRET_FILE), not both"
-            )
+            raise ConfigError("give either secret (COORDLIB_SECRET) or secret_file (COORDLIB_SECRET_FILE), not both")
         values["secret"] = _read_secrets(values.pop("secret_file"))
     return values
 
@@ -351,7 +344,5 @@ def _did_you_mean(unknown: str, known: Iterable[str], form: Callable[[str], str]
 
     similar = difflib.get_close_matches(unknown, known, 1, 0.7)
     return (
-        f"did you mean {form(similar[0])}?"
-        if similar
-        else f"the known names are {', '.join(map(form, sorted(known)))}"
+        f"did you mean {form(similar[0])}?" if similar else f"the known names are {', '.join(map(form, sorted(known)))}"
     )

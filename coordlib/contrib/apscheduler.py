@@ -1,9 +1,9 @@
 """
 An APScheduler 3 executor that lets many processes share one schedule without running a job twice.
 
-Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run (see
-`Runs`) once it is due according to the cluster's clock and the underlying executor has capacity for it. The scheduler itself
-therefore never waits for the cluster.
+Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run
+(see `Runs`) once it is due according to the cluster's clock and the underlying executor has capacity for it. The
+scheduler itself therefore never waits for the cluster.
 """
 
 from __future__ import annotations
@@ -130,21 +130,13 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             self._loop = asyncio.get_running_loop()
         grace, now = job.misfire_grace_time or math.inf, datetime.now(UTC)
         extra = self._extra_times.pop(job.id, None)
-        runs = [
-            _Run(job, at, at == extra, grace - (now - at).total_seconds(), time.monotonic())
-            for at in run_times
-        ]
+        runs = [_Run(job, at, at == extra, grace - (now - at).total_seconds(), time.monotonic()) for at in run_times]
         self._submitted.put((short(job.id), runs))
 
     def _note_extra_run(self, event: Any) -> None:
         """Record a run that was requested with `job.modify(next_run_time=now)`, outside the job's regular schedule."""
         job = self._scheduler.get_job(event.job_id, event.jobstore)
-        if (
-            job
-            and job.executor == self._alias
-            and job.next_run_time
-            and job.next_run_time <= datetime.now(UTC)
-        ):
+        if job and job.executor == self._alias and job.next_run_time and job.next_run_time <= datetime.now(UTC):
             self._extra_times[job.id] = job.next_run_time
 
     # -- the background thread
@@ -294,7 +286,8 @@ def _follows(run: _Run, last: datetime) -> bool:
     """
     Return True if `run` comes after the run that was recorded at `last`, rather than being the same run.
 
-    Comparing the times is not enough, because an interval or jitter gives each process a different time for the same run.
+    Comparing the times is not enough, because an interval or jitter gives each process a different time for the same
+    run.
     """
     if run.is_extra:
         return run.time > last

@@ -1,8 +1,8 @@
 """
 A Celery beat scheduler that can run on several hosts at once without sending a task twice.
 
-Each beat process evaluates Celery's schedules against the cluster's clock, and claims the runs that are due (see `Runs`). There
-is no leader, so the failure of one beat process causes no delay.
+Each beat process evaluates Celery's schedules against the cluster's clock, and claims the runs that are due (see
+`Runs`). There is no leader, so the failure of one beat process causes no delay.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._beats = cluster.group(short(f"coordlib.beats.{name}"))
         self._zone = str(self.app.timezone).replace(" ", "_")
         self._note = f"{self._zone} {self.app.main}"
-        # For each entry without a record, the monotonic time from which its first run is calculated. The value becomes None
-        # once the entry has a record.
+        # For each entry without a record, the monotonic time from which its first run is calculated. The value becomes
+        # None once the entry has a record.
         self._starts: dict[str, float | None] = {}
         self._backoffs: dict[str, tuple[float, float]] = {}  # entry -> next attempt, and the pause before it
 
@@ -70,9 +70,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._announced = list(self.schedule)
             records = self._runs.read()
             self._forget_removed(records)
-            pauses = [
-                self._check_entry(entry, records.get(name)) for name, entry in list(self.schedule.items())
-            ]
+            pauses = [self._check_entry(entry, records.get(name)) for name, entry in list(self.schedule.items())]
         except (DefiniteError, IndeterminateError) as error:
             log.warning("beat waits for the cluster: %s", error, extra={"event": "schedule.waiting"})
             return RETRY_SECONDS
@@ -120,7 +118,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._runs.replace(name, records[name], None)
 
     def _check_entry(self, entry: Any, record: RunRecord | None) -> float:
-        """Send the task of `entry` if it is due, backing off after a failure. Return the seconds until its next check."""
+        """
+        Send the task of `entry` if it is due, backing off after a failure.
+
+        Return the seconds until its next check.
+        """
         attempt, pause = self._backoffs.get(entry.name, (0.0, 0.0))
         if (left := attempt - time.monotonic()) > 0:
             return left

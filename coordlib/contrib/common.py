@@ -1,4 +1,6 @@
-"""Helpers shared by the adapters: finding the configured cluster and the request's transaction, and shortening long names."""
+"""
+Helpers shared by the adapters: finding the configured cluster and the request's transaction, and shortening long names.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +28,7 @@ def cluster_of(setting: Cluster | str | None) -> Cluster:
     try:
         found = resolve_name(setting) if isinstance(setting, str) else setting or _client()
     except (ImportError, AttributeError) as error:
-        raise ConfigError(
-            f'cannot import {setting!r}: {error}. Give a path like "shop.app:cluster"'
-        ) from error
+        raise ConfigError(f'cannot import {setting!r}: {error}. Give a path like "shop.app:cluster"') from error
     if not isinstance(found, Cluster):
         raise ConfigError(f"an adapter needs a coordlib.Cluster, or its import path; got {found!r}")
     return found

@@ -33,7 +33,8 @@ def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
     """
     Return a callable for a field's `default` that mints ids from the generator `name`.
 
-    Migrations refer to this function in place of `cluster.ids(name).mint`. The cluster is not looked up until an id is needed.
+    Migrations refer to this function in place of `cluster.ids(name).mint`. The cluster is not looked up until an id is
+    needed.
 
     Args:
         layout_fields: The arguments of the generator's `Layout`, if it is not the default layout.
@@ -169,7 +170,8 @@ def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
     """
     Wrap `view` so that the request's transaction fails if `ATOMIC_REQUESTS` is about to roll the view's work back.
 
-    In a request that has joined a transaction, that block is only a savepoint, so the branch could otherwise still vote yes.
+    In a request that has joined a transaction, that block is only a savepoint, so the branch could otherwise still vote
+    yes.
     """
     scope = request_scope()
     if scope is None or not atomic_aliases or iscoroutinefunction(view):

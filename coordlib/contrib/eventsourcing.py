@@ -4,9 +4,9 @@ A persistence module for the `eventsourcing` library. Its settings are::
     PERSISTENCE_MODULE=coordlib.contrib.eventsourcing
     CLUSTER_TOPIC=shop.settings:cluster  # optional: see `cluster_of`
 
-An aggregate is stored in the stream "<application>.events-<id>", and its snapshots in "<application>.snapshots-<id>". An
-event's topic is stored as its type, and its position serves as its notification id. Tracking records are stored in the map
-"coordlib.tracking".
+An aggregate is stored in the stream "<application>.events-<id>", and its snapshots in "<application>.snapshots-<id>".
+An event's topic is stored as its type, and its position serves as its notification id. Tracking records are stored in
+the map "coordlib.tracking".
 
 Invariant: the library's version numbers increase within a stream. They may start at any number, and may have gaps.
 """
@@ -83,8 +83,8 @@ class _Recorder:
         """
         Call `work` in a transaction, retrying on conflicts, and return its result.
 
-        The first retry starts immediately instead of queueing behind other writers. It nearly always ends in IntegrityError,
-        and with many writers it could time out in the queue.
+        The first retry starts immediately instead of queueing behind other writers. It nearly always ends in
+        IntegrityError, and with many writers it could time out in the queue.
         """
         try:
             with self.cluster.transaction():
@@ -98,7 +98,8 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
     A recorder that stores the events or snapshots of each aggregate in a stream.
 
     Args:
-        skips_older: Silently skip a record that is older than the newest one, instead of rejecting it. Used for snapshots.
+        skips_older: Silently skip a record that is older than the newest one, instead of rejecting it. Used for
+            snapshots.
     """
 
     def __init__(self, cluster: coordlib.Cluster, name: str, *, skips_older: bool = False) -> None:
@@ -114,7 +115,9 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
     @_translated()
     def _insert(self, events: Sequence[StoredEvent], tracking: Tracking | None) -> dict[str, range]:
-        """Store `events` and `tracking` atomically, and return the stream versions assigned to each aggregate's events."""
+        """
+        Store `events` and `tracking` atomically, and return the stream versions assigned to each aggregate's events.
+        """
         by_id: dict[str, list[StoredEvent]] = {}
         for event in events:
             by_id.setdefault(str(event.originator_id), []).append(event)
@@ -132,7 +135,8 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         """
         Check that `events` can be appended to the aggregate's stream, and return the stream's current version.
 
-        Return None if they are outdated snapshots that should be skipped, and raise IntegrityError on a version conflict.
+        Return None if they are outdated snapshots that should be skipped, and raise IntegrityError on a version
+        conflict.
         """
         newest = _newest(self._stream(id))
         versions = [event.originator_version for event in events]
@@ -142,9 +146,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
             versions.insert(0, _version(newest))
         for before, after in pairwise(versions):
             if after <= before:
-                raise IntegrityError(
-                    f"{id} has version {before}, so version {after} cannot follow. Nothing was stored"
-                )
+                raise IntegrityError(f"{id} has version {before}, so version {after} cannot follow. Nothing was stored")
         return 0 if newest is None else newest.version
 
     def _append(self, id: str, end: int, events: list[StoredEvent]) -> range:
@@ -173,9 +175,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         events = stream.read(after=after, backward=desc, limit=limit if gt is lte is None else None)
         if not desc:
             events = takewhile(lambda event: lte is None or _version(event) <= lte, events)
-        wanted = (
-            e for e in events if (gt is None or _version(e) > gt) and (lte is None or _version(e) <= lte)
-        )
+        wanted = (e for e in events if (gt is None or _version(e) > gt) and (lte is None or _version(e) <= lte))
         return [StoredEvent(topic=event.type, **event.data) for event in islice(wanted, limit)]
 
 
@@ -211,9 +211,7 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
     ) -> Sequence[Notification]:
         after = max(0, (start or 0) - inclusive_of_start)
         events = self.cluster.events(after=after, limit=limit, types=topics, category=self._name)
-        return list(
-            map(_notification, takewhile(lambda event: stop is None or event.position <= stop, events))
-        )
+        return list(map(_notification, takewhile(lambda event: stop is None or event.position <= stop, events)))
 
     @_translated()
     def max_notification_id(self) -> int | None:
@@ -259,9 +257,7 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
 
         def insert() -> None:
             if self.has_tracking_id(name, id):
-                raise IntegrityError(
-                    f"notification {id} of {name!r} was processed already. Nothing was stored"
-                )
+                raise IntegrityError(f"notification {id} of {name!r} was processed already. Nothing was stored")
             self._tracked[f"{self._name}/{name}"] = id
 
         self._atomically(insert)
@@ -289,9 +285,7 @@ class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
         self.cluster = cluster_of(self.env.get(self.CLUSTER_TOPIC))
 
     def aggregate_recorder(self, purpose: str = "events") -> AggregateRecorder:
-        return AggregateRecorder(
-            self.cluster, f"{self.env.name}.{purpose}", skips_older=purpose == "snapshots"
-        )
+        return AggregateRecorder(self.cluster, f"{self.env.name}.{purpose}", skips_older=purpose == "snapshots")
 
     def application_recorder(self) -> ApplicationRecorder:
         return ApplicationRecorder(self.cluster, f"{self.env.name}.events")
@@ -299,9 +293,7 @@ class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
     def process_recorder(self) -> ProcessRecorder:
         return ProcessRecorder(self.cluster, f"{self.env.name}.events")
 
-    def tracking_recorder(
-        self, tracking_recorder_class: type[TrackingRecorder] | None = None
-    ) -> TrackingRecorder:
+    def tracking_recorder(self, tracking_recorder_class: type[TrackingRecorder] | None = None) -> TrackingRecorder:
         topic = self.env.get(self.TRACKING_RECORDER_TOPIC)
         kind = tracking_recorder_class or (resolve_topic(topic) if topic else TrackingRecorder)
         return kind(self.cluster, f"{self.env.name}.view")

@@ -1,8 +1,8 @@
 """
 Transports for httpx and httpx2 that propagate the current transaction to the listed services.
 
-The two libraries have the same interface, but do not accept each other's objects, so each request is handled with the library
-that created it. See docs/guide/web-services.md.
+The two libraries have the same interface, but do not accept each other's objects, so each request is handled with the
+library that created it. See docs/guide/web-services.md.
 """
 
 from __future__ import annotations
@@ -55,11 +55,7 @@ def _outgoing(request: Any, call: ExportedCall | None) -> Any:
     if call is None and HEADER not in request.headers:
         return request
     request = _library_of(request).Request(
-        request.method,
-        request.url,
-        headers=request.headers,
-        stream=request.stream,
-        extensions=dict(request.extensions),
+        request.method, request.url, headers=request.headers, stream=request.stream, extensions=dict(request.extensions)
     )
     request.headers.pop(HEADER, None)
     if call is not None:
@@ -67,8 +63,7 @@ def _outgoing(request: Any, call: ExportedCall | None) -> Any:
         given = request.extensions.get("timeout", {})
         limits = {step: given.get(step) for step in ("connect", "read", "write", "pool")}
         request.extensions["timeout"] = {
-            step: call.timeout if limit is None else min(limit, call.timeout)
-            for step, limit in limits.items()
+            step: call.timeout if limit is None else min(limit, call.timeout) for step, limit in limits.items()
         }
     return request
 
@@ -88,13 +83,13 @@ class Transport(_installed.BaseTransport):  # type: ignore[misc]
     origins, are sent without the transaction header. A request raises the same errors as `ExportedCall.receive`. If it
     gets no response, the transaction aborts.
 
-    Once a service has voted yes, a further request to it raises `UsageError` without being sent, and the transaction aborts.
-    `independent_calls` and `outside_transaction` in `coordlib.contrib.web` make exceptions to that rule.
+    Once a service has voted yes, a further request to it raises `UsageError` without being sent, and the transaction
+    aborts. `independent_calls` and `outside_transaction` in `coordlib.contrib.web` make exceptions to that rule.
 
     Args:
         origins: The services that take part. For services that share a gateway, add each one's path prefix.
-        transport: The transport that actually sends the requests, by default the `HTTPTransport` of the client's library.
-            Configure TLS, proxies and connection limits there.
+        transport: The transport that actually sends the requests, by default the `HTTPTransport` of the client's
+            library. Configure TLS, proxies and connection limits there.
 
     Raises:
         ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix".

@@ -1,4 +1,8 @@
-"""An adapter for requests that propagates the current transaction to the listed origins. See docs/guide/web-services.md."""
+"""
+An adapter for requests that propagates the current transaction to the listed origins.
+
+See docs/guide/web-services.md.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +43,7 @@ class Adapter(HTTPAdapter):
         super().__init__(**options)
 
     def send(
-        self,
-        request: requests.PreparedRequest,
-        stream: bool = False,
-        timeout: Any = None,
-        *args: Any,
-        **options: Any,
+        self, request: requests.PreparedRequest, stream: bool = False, timeout: Any = None, *args: Any, **options: Any
     ) -> requests.Response:
         call = self._origins.export(request.method or "", request.url or "")
         request = request.copy()  # requests builds redirects from the original
@@ -64,7 +63,11 @@ class Adapter(HTTPAdapter):
 
 
 def _at_most(timeout: Any, seconds: float) -> Any:
-    """Cap a requests timeout at `seconds`. The timeout may be None, a number, a pair of these, or a `urllib3.Timeout`."""
+    """
+    Cap a requests timeout at `seconds`.
+
+    The timeout may be None, a number, a pair of these, or a `urllib3.Timeout`.
+    """
     if hasattr(timeout, "clone"):
         timeout = timeout.clone()
         timeout.total = _at_most(timeout.total, seconds)

@@ -30,6 +30,4 @@ def extra_thread() -> Iterator[None]:
 
 def watch_exception_handlers(app: object) -> None:
     """Deprecated, and does nothing: every transaction now sees the exceptions that Starlette handles."""
-    warnings.warn(
-        "watch_exception_handlers() is no longer needed: remove the call", DeprecationWarning, stacklevel=2
-    )
+    warnings.warn("watch_exception_handlers() is no longer needed: remove the call", DeprecationWarning, stacklevel=2)

@@ -42,7 +42,11 @@ def _translated() -> Iterator[None]:
 def _in_background(
     method: Callable[Concatenate[Driver, P], T],
 ) -> Callable[Concatenate[Driver, P], CoordAsyncResult[T]]:
-    """Decorate a driver method so that it returns a tooz future. Calls run in order on the driver's single worker thread."""
+    """
+    Decorate a driver method so that it returns a tooz future.
+
+    Calls run in order on the driver's single worker thread.
+    """
 
     @wraps(method)
     def submit(driver: Driver, /, *args: P.args, **kwargs: P.kwargs) -> CoordAsyncResult[T]:
@@ -87,9 +91,7 @@ class ToozLock(locking.Lock):
         return next((lock.grant for lock in self._held[-1:]), None)
 
     @_translated()
-    def acquire(
-        self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None
-    ) -> bool:
+    def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
         blocking, timeout = utils.convert_blocking(blocking, timeout)
         lock = self._new_lock(shared)
         if lock.acquire(blocking, timeout if blocking and timeout is not None else -1) is None:
@@ -124,7 +126,8 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         coordinator.start()
 
     Settings that are missing from the URL are read from the environment, as for `coordlib.connect`. The option
-    `timeout` is the session's TTL in seconds, and `secret` is the cluster's secret. There is no need to call `heartbeat()`.
+    `timeout` is the session's TTL in seconds, and `secret` is the cluster's secret. There is no need to call
+    `heartbeat()`.
     """
 
     CHARACTERISTICS = (

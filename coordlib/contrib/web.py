@@ -36,14 +36,7 @@ from coordlib.txn.exports import CallName
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-__all__ = [
-    "HEADER",
-    "VOTE_HEADER",
-    "ASGIMiddleware",
-    "WSGIMiddleware",
-    "independent_calls",
-    "outside_transaction",
-]
+__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware", "independent_calls", "outside_transaction"]
 
 log = logging.getLogger("coordlib")
 
@@ -66,8 +59,9 @@ _JOINED: Final = "joined "
 """
 The prefix that the middleware puts on the transaction header before the application sees it.
 
-Handlers often copy their request's headers to another service. If that service joined, its vote would never reach the caller,
-and its work would be rolled back even though the transaction commits. The prefix makes it refuse the request instead.
+Handlers often copy their request's headers to another service. If that service joined, its vote would never reach the
+caller, and its work would be rolled back even though the transaction commits. The prefix makes it refuse the request
+instead.
 """
 
 Message = MutableMapping[str, Any]
@@ -96,8 +90,8 @@ def outside_transaction() -> Iterator[None]:
                 seat = client.get("/seats/cheapest").json()
             client.post("/bookings", json=seat)
 
-    Whatever such a request writes is committed immediately, and is not undone if the transaction aborts. It cannot see the
-    transaction's writes, and has to wait if it changes the same rows, so send it before the call that writes.
+    Whatever such a request writes is committed immediately, and is not undone if the transaction aborts. It cannot see
+    the transaction's writes, and has to wait if it changes the same rows, so send it before the call that writes.
 
     Databases, maps and `cluster.service` are not affected, and neither is a nested "requires_new" transaction.
     Use a plain `with` in asynchronous code too.
@@ -116,15 +110,16 @@ class Origins:
     The services to which an HTTP client propagates its transactions. Each is an origin with an optional path prefix.
 
     Raises:
-        ConfigError: The list is empty, or an entry is not of the form "https://inventory:8000" or "https://gateway/inventory".
+        ConfigError: The list is empty, or an entry is not of the form "https://inventory:8000" or
+            "https://gateway/inventory".
     """
 
     def __init__(self, origins: str | Iterable[str]) -> None:
         urls = [origins] if isinstance(origins, str) else list(origins)
         if not urls or not all(map(_is_service, urls)):
             raise ConfigError(
-                "list the services that take part in transactions, each with a scheme, an ASCII host and optionally a literal "
-                f"path prefix, as in ['http://inventory:8000', 'http://gateway/billing']; got {urls!r}"
+                "list the services that take part in transactions, each with a scheme, an ASCII host and optionally a "
+                f"literal path prefix, as in ['http://inventory:8000', 'http://gateway/billing']; got {urls!r}"
             )
         self._services = sorted(map(_normalize, urls), key=len, reverse=True)  # the longest prefix wins
 
@@ -140,11 +135,7 @@ class Origins:
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
         """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
         scope, service = self._find(url)
-        return (
-            None
-            if scope is None
-            else await scope.node.arun(export_gen(scope, _name_of(method, url), service))
-        )
+        return None if scope is None else await scope.node.arun(export_gen(scope, _name_of(method, url), service))
 
     def _find(self, url: str) -> tuple[Scope | None, str]:
         """Return the transaction in which a request to `url` takes part, if any, and the service that receives it."""
@@ -165,11 +156,7 @@ def _is_service(url: str) -> bool:
         parts, has_wildcard = urlsplit(url), re.search(r"[*{\s]", _normalize(url))
     except (ValueError, TypeError, AttributeError):
         return False
-    return (
-        parts.scheme in _PORTS
-        and bool(_HOST.fullmatch(parts.hostname or ""))
-        and not (parts.query or has_wildcard)
-    )
+    return parts.scheme in _PORTS and bool(_HOST.fullmatch(parts.hostname or "")) and not (parts.query or has_wildcard)
 
 
 def _name_of(method: str, url: str) -> CallName:
@@ -182,17 +169,23 @@ def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     if vote == _REJECTED:
         problem = "rejected the transaction header. Caller and callee need the same cluster and secret"
     elif vote:
-        problem = "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
-    elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        problem = "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
-    elif status == HTTPStatus.FORBIDDEN:
-        problem = "no vote. A gateway's authentication may have refused it, or a callee with coordlib 0.1 got a rewritten URL"
-    elif status >= HTTPStatus.MULTIPLE_CHOICES:
-        problem = "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
-    else:
         problem = (
-            f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"
+            "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
         )
+    elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        problem = (
+            "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
+        )
+    elif status == HTTPStatus.FORBIDDEN:
+        problem = (
+            "no vote. A gateway's authentication may have refused it, or a callee with coordlib 0.1 got a rewritten URL"
+        )
+    elif status >= HTTPStatus.MULTIPLE_CHOICES:
+        problem = (
+            "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
+        )
+    else:
+        problem = f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"
     call.receive(vote, description=f"with status {status} and {problem}")
 
 
@@ -200,11 +193,15 @@ def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
 
 
 def _original(header: str) -> str:
-    """Return a transaction header as the caller sent it. Raise `AuthenticationError` if it is a copy from another request."""
+    """
+    Return a transaction header as the caller sent it.
+
+    Raise `AuthenticationError` if it is a copy from another request.
+    """
     if header.startswith(_JOINED) and request_scope() is None:
         raise AuthenticationError(
-            f"the {HEADER} header was copied from another request, so nothing was done. To call a service from a handler, "
-            "use a client with coordlib's transport or adapter"
+            f"the {HEADER} header was copied from another request, so nothing was done. To call a service from a "
+            "handler, use a client with coordlib's transport or adapter"
         )
     return header.removeprefix(_JOINED)
 
@@ -283,8 +280,8 @@ class ASGIMiddleware:
         app.add_middleware(ASGIMiddleware, cluster=cluster)
 
     The handler's branch is finished when its response starts, so streaming bodies and background tasks run outside the
-    transaction. But if a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the
-    response waits until the application has returned.
+    transaction. But if a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`,
+    the response waits until the application has returned.
 
     .. versionadded:: 0.1
     """
@@ -335,9 +332,9 @@ class _VotingResponse:
     """
     An ASGI response that ends the request's transaction just before it starts, and carries the vote.
 
-    FastAPI runs the second half of a dependency, which often commits the session, only after it has sent the response. So while
-    a session has unfinished work, the response is held back until the application returns. It is released earlier if it
-    outgrows `_HELD_BYTES_MAX` or the timeout, and uncommitted changes then abort the transaction.
+    FastAPI runs the second half of a dependency, which often commits the session, only after it has sent the response.
+    So while a session has unfinished work, the response is held back until the application returns. It is released
+    earlier if it outgrows `_HELD_BYTES_MAX` or the timeout, and uncommitted changes then abort the transaction.
     """
 
     def __init__(self, transaction: CalleeTransaction | AsyncCalleeTransaction, send: Send) -> None:
@@ -353,9 +350,7 @@ class _VotingResponse:
         await self.block.enter_async_context(self._transaction)
         self._scope = request_scope()
         assert self._scope is not None
-        self._scope.request_outlasts_vote = (
-            True  # a streamed body or a background task may still use loaded objects
-        )
+        self._scope.request_outlasts_vote = True  # a streamed body or a background task may still use loaded objects
 
     def end_request(self) -> None:
         if self._scope is not None:
@@ -391,9 +386,7 @@ class _VotingResponse:
         await self.block.aclose()
         others = [pair for pair in given if pair[0].lower() != _ASGI_VOTE_HEADER]
         self.has_started = True
-        await self._send(
-            {**start, "headers": [*others, (_ASGI_VOTE_HEADER, self._transaction.vote.encode())]}
-        )
+        await self._send({**start, "headers": [*others, (_ASGI_VOTE_HEADER, self._transaction.vote.encode())]})
         for message in rest:
             await self._send(message)
 
@@ -463,9 +456,7 @@ class _HeldResponse:
         if not self.status:  # a generator starts its response before its first chunk
             self._chunks.extend(itertools.islice(self._rest, 1))
 
-    def _start(
-        self, status: str, headers: list[tuple[str, str]], error: Any = None
-    ) -> Callable[[bytes], object]:
+    def _start(self, status: str, headers: list[tuple[str, str]], error: Any = None) -> Callable[[bytes], object]:
         if self._is_released and error is not None:
             raise error[1]  # too late to change the status, so PEP 3333 requires re-raising
         self.status, self.headers = status, headers

@@ -1,8 +1,8 @@
 """
 The parts that the database adapters share: resources, branches, idle connections and flows.
 
-A *flow* is code for a driver that has a blocking and an asynchronous flavour. It is a generator that yields whatever the
-driver's methods return, and `run` or `arun` runs it.
+A *flow* is code for a driver that has a blocking and an asynchronous flavour. It is a generator that yields whatever
+the driver's methods return, and `run` or `arun` runs it.
 """
 
 from __future__ import annotations
@@ -60,7 +60,11 @@ CONNECTIONS_MAX: Final = 16
 """The default limit on the connections that a resource lends to transactions at the same time."""
 
 _FINISHING_MAX: Final = 8
-"""The limit on the additional connections that finish or list prepared branches. That work never waits for a transaction."""
+"""
+The limit on the additional connections that finish or list prepared branches.
+
+That work never waits for a transaction.
+"""
 
 CONNECT_S: Final = 5
 """The timeout for connecting, unless the application has set its own."""
@@ -78,7 +82,9 @@ R = TypeVar("R", bound="ResourceBase")
 E = TypeVar("E", bound=BaseException)
 
 Flow = Generator[Any, Any, T]
-"""A generator that yields whatever a driver's methods return: results if the driver blocks, and awaitables otherwise."""
+"""
+A generator that yields whatever a driver's methods return: results if the driver blocks, and awaitables otherwise.
+"""
 
 Rows = list[list[str]]
 """The result of a query as text. NULL is the empty string."""
@@ -218,8 +224,8 @@ class Failures:
         if self.error is None:
             return None
         return (
-            f"a statement failed in it ({self.error}), and the application continued. To ignore an error, run the statement "
-            "in a savepoint and roll back to it"
+            f"a statement failed in it ({self.error}), and the application continued. To ignore an error, run the "
+            "statement in a savepoint and roll back to it"
         )
 
 
@@ -249,9 +255,7 @@ class ResourceBase:
     def __await__(self) -> Generator[Any, None, Self]:
         """Deprecated: `AsyncCluster.resource` was a coroutine in version 0.1."""
         warnings.warn(
-            "AsyncCluster.resource() is no longer a coroutine: remove `await`",
-            DeprecationWarning,
-            stacklevel=2,
+            "AsyncCluster.resource() is no longer a coroutine: remove `await`", DeprecationWarning, stacklevel=2
         )
         yield from ()
         return self
@@ -307,11 +311,13 @@ class BranchBase(Generic[R, C]):
     """
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
-    """The connection attributes that the application may change. They are reset before a pooled connection is reused."""
+    """
+    The connection attributes that the application may change.
 
-    def __init__(
-        self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
-    ) -> None:
+    They are reset before a pooled connection is reused.
+    """
+
+    def __init__(self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
         self.resource = resource
         self.connection = connection
         self.gtid = gtid
@@ -320,9 +326,7 @@ class BranchBase(Generic[R, C]):
         self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
         self._watched = 0  # the id of the branch's watchdog timer
         self._release_permit: Release = lambda: None
-        self._options = {
-            name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)
-        }
+        self._options = {name: getattr(connection, name) for name in self.OPTIONS if hasattr(connection, name)}
 
     def __repr__(self) -> str:
         return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}, {self.phase.value}>"
@@ -420,8 +424,8 @@ class IdleConnections(Generic[C]):
     def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
         self._idle_max = idle_max
         self._close: Final = close
-        self._pool: fork.PerProcess[tuple[threading.RLock, list[tuple[AbstractEventLoop | None, C]]]] = (
-            fork.PerProcess(lambda: (threading.RLock(), []))
+        self._pool: fork.PerProcess[tuple[threading.RLock, list[tuple[AbstractEventLoop | None, C]]]] = fork.PerProcess(
+            lambda: (threading.RLock(), [])
         )
 
     def take(self, loop: AbstractEventLoop | None = None) -> C | None:
@@ -468,11 +472,10 @@ class PooledResource(ResourceBase, Generic[C, B]):
             raise ConfigError(f"connections_max must be a whole number, at least 1; got {connections_max!r}")
         exhausted = (
             f"the transaction timed out while all {connections_max} connections to {name!r} were in use. Increase "
-            "connections_max, run fewer transactions at once, or check that they all enlist their databases in the same order"
+            "connections_max, run fewer transactions at once, "
+            "or check that they all enlist their databases in the same order"
         )
-        overloaded = (
-            f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
-        )
+        overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
         self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))
         self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, overloaded))
         self._lost = lost
@@ -570,16 +573,14 @@ class PooledResource(ResourceBase, Generic[C, B]):
     def _check_parameters(self, connect: object, parameters: Mapping[str, object]) -> None:
         """Raise `UsageError` if `parameters` contains a connection parameter that would be ignored."""
         if "autocommit" in parameters:
-            raise UsageError(
-                f"{self.name!r} does not take 'autocommit': the resource begins transactions itself"
-            )
+            raise UsageError(f"{self.name!r} does not take 'autocommit': the resource begins transactions itself")
         if connect is not None and (ignored := ", ".join(sorted(parameters.keys() - {"connect_timeout"}))):
-            raise UsageError(
-                f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function"
-            )
+            raise UsageError(f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function")
 
     def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:
-        """Call the application's `connect` function, enforcing `connect_timeout` in case it has no timeout of its own."""
+        """
+        Call the application's `connect` function, enforcing `connect_timeout` in case it has no timeout of its own.
+        """
         seconds = parameters.get("connect_timeout", CONNECT_S)
         try:
             return connect_in_time(connect, self._close, seconds or None)

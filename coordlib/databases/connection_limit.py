@@ -23,8 +23,8 @@ class ConnectionLimit:
     """
     A first-in-first-out semaphore whose permits expire.
 
-    A branch that is left to recovery never returns its connection. The watchdog shuts that connection down shortly after the
-    transaction's deadline, so the permit expires at the same time.
+    A branch that is left to recovery never returns its connection. The watchdog shuts that connection down shortly
+    after the transaction's deadline, so the permit expires at the same time.
 
     Args:
         message: The text of the `WaitTimeout` that is raised if no permit becomes available in time.
@@ -38,7 +38,9 @@ class ConnectionLimit:
         self._waiters: OrderedDict[Future[None], None] = OrderedDict()
 
     def acquire(self, remaining_s: float) -> Release:
-        """Wait for a permit for work that must finish within `remaining_s`, and return the function that releases it."""
+        """
+        Wait for a permit for work that must finish within `remaining_s`, and return the function that releases it.
+        """
         with self._queueing(remaining_s) as (granted, release):
             granted.result(remaining_s)
         return release

@@ -1,11 +1,11 @@
 """
 Code shared by the Django and SQLAlchemy resources.
 
-An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that connection. From
-then on it forwards to a branch of the PostgreSQL or MariaDB adapter.
+An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that
+connection. From then on it forwards to a branch of the PostgreSQL or MariaDB adapter.
 
-The initiator of a transaction keeps the connection until the commit has finished, as it would without coordlib. A callee must
-serve other requests while it waits for the decision, so it gives the connection back when it votes.
+The initiator of a transaction keeps the connection until the commit has finished, as it would without coordlib. A
+callee must serve other requests while it waits for the decision, so it gives the connection back when it votes.
 """
 
 from __future__ import annotations
@@ -151,7 +151,9 @@ class OrmBranch(Generic[R]):
     # -- implemented by each ORM
 
     def _check(self) -> None:
-        """Raise `BranchFailed` if the ORM's transaction cannot commit, for example because it is marked for rollback."""
+        """
+        Raise `BranchFailed` if the ORM's transaction cannot commit, for example because it is marked for rollback.
+        """
         raise NotImplementedError
 
     def _integrity_error(self, cause: BaseException) -> Exception:
@@ -159,7 +161,11 @@ class OrmBranch(Generic[R]):
         raise NotImplementedError
 
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
-        """Return the connection to the ORM, outside any transaction. If `is_usable` is false, make the ORM discard it."""
+        """
+        Return the connection to the ORM, outside any transaction.
+
+        If `is_usable` is false, make the ORM discard it.
+        """
         raise NotImplementedError
 
     # -- advisory locks
@@ -171,7 +177,11 @@ class OrmBranch(Generic[R]):
         self._has_used_advisory_locks = True
 
     def keep_advisory_locks(self) -> bool:
-        """Hold the connection's advisory locks until the branch has finished. Return False if that cannot protect its work."""
+        """
+        Hold the connection's advisory locks until the branch has finished.
+
+        Return False if that cannot protect its work.
+        """
         return self._branch is not None and self._branch.keep_advisory_locks()
 
     # -- the commit protocol
@@ -220,7 +230,8 @@ class OrmBranch(Generic[R]):
         try:
             self._check()
             if self.is_callee and self._has_used_advisory_locks:
-                # A lock that is still held would be released after the response. This makes PostgreSQL refuse to prepare.
+                # A lock that is still held would be released after the response. This makes PostgreSQL refuse to
+                # prepare.
                 self.keep_advisory_locks()
             yield
         except BaseException as error:
@@ -295,7 +306,9 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: 
 
 
 def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
-    """Call the `connect` function of the package named `driver`, adding a timeout unless the application has set its own."""
+    """
+    Call the `connect` function of the package named `driver`, adding a timeout unless the application has set its own.
+    """
     if driver == "pymysql":
         from coordlib.databases.mariadb import pymysql_internals
 

@@ -2,14 +2,14 @@
 
 The pitfalls, and how this adapter avoids them:
 
-* A commit must survive a power failure. So `synchronous` is set to FULL, or to EXTRA with journal mode DELETE, whose last
-  commit could be undone otherwise. Lower settings are refused, and so are journals or databases in memory, and attached
-  files, over which a commit is not atomic in WAL mode.
-* Python's driver commits implicitly: `with connection:`, `executescript()`, `commit()`. An authorizer refuses statements
-  that would begin, end or weaken the transaction. A connection has only one authorizer, and there is no way to ask whether it
-  has one. So the resource uses only its own connections.
-* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter watches
-  the cursors. A rollback to an earlier savepoint clears the error.
+* A commit must survive a power failure. So `synchronous` is set to FULL, or to EXTRA with journal mode DELETE, whose
+  last commit could be undone otherwise. Lower settings are refused, and so are journals or databases in memory, and
+  attached files, over which a commit is not atomic in WAL mode.
+* Python's driver commits implicitly: `with connection:`, `executescript()`, `commit()`. An authorizer refuses
+  statements that would begin, end or weaken the transaction. A connection has only one authorizer, and there is no way
+  to ask whether it has one. So the resource uses only its own connections.
+* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter
+  watches the cursors. A rollback to an earlier savepoint clears the error.
 * SQLite has no statement timeout, so the `watchdog` interrupts statements that run past the transaction's timeout.
 """
 
@@ -43,8 +43,8 @@ _FULL: Final = 2
 _EXTRA: Final = 3
 _NOT_AUTHORIZED: Final = "not authorized"
 _NOT_AUTHORIZED_WHY: Final = (
-    "in a transaction of coordlib: leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and do not "
-    "attach files or change how durable it is"
+    "in a transaction of coordlib: leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and do "
+    "not attach files or change how durable it is"
 )
 _BUSY_CODES: Final = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 _PRAGMAS_REFUSED: Final = frozenset(
@@ -64,11 +64,7 @@ class _Connection(sqlite3.Connection):
             return sqlite3.SQLITE_OK
         if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
             return sqlite3.SQLITE_DENY
-        if (
-            action == sqlite3.SQLITE_PRAGMA
-            and value is not None
-            and (argument or "").lower() in _PRAGMAS_REFUSED
-        ):
+        if action == sqlite3.SQLITE_PRAGMA and value is not None and (argument or "").lower() in _PRAGMAS_REFUSED:
             return sqlite3.SQLITE_DENY
         return sqlite3.SQLITE_OK
 
@@ -114,9 +110,7 @@ class _Proxy(sqlite3.Connection):
         setattr(_Proxy._target(self), name, value)
 
     def __enter__(self) -> NoReturn:
-        raise sqlite3.ProgrammingError(
-            f"`with connection` commits, which is {_NOT_AUTHORIZED} {_NOT_AUTHORIZED_WHY}"
-        )
+        raise sqlite3.ProgrammingError(f"`with connection` commits, which is {_NOT_AUTHORIZED} {_NOT_AUTHORIZED_WHY}")
 
     def _target(self) -> _Connection:
         connection: _Connection = vars(self)["connection"]
@@ -165,7 +159,8 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
             tx.enlist(notes).execute("CREATE TABLE IF NOT EXISTS notes (text)")
 
     SQLite has no two-phase commit, so it must be alone in its transaction. Using another database, a service, an HTTP
-    call, replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or around it.
+    call, replicated state or a guard in the same transaction raises `ResourceNotTwoPhase`. Locks may be held in or
+    around it.
 
     Args:
         name: The name of the resource, which must be unique within the cluster object.
@@ -264,19 +259,15 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         name = self.name
         databases = {alias: file for _, alias, file in connection.execute("PRAGMA database_list")}
         if not databases.get("main"):
-            raise ConfigError(
-                f"{name!r} is in memory, so each connection would have its own data: use a file"
-            )
+            raise ConfigError(f"{name!r} is in memory, so each connection would have its own data: use a file")
         others = sorted(set(databases) - {"main", "temp"})
         if others:
             raise ConfigError(
-                f"{name!r} has {', '.join(others)} attached, and a commit is not atomic over several files: keep the tables in "
-                "one file"
+                f"{name!r} has {', '.join(others)} attached, and a commit is not atomic over several files: keep the "
+                "tables in one file"
             )
         if connection.isolation_level is not None or connection.in_transaction:
-            raise ConfigError(
-                f"configure() of {name!r} must leave isolation_level at None and no transaction open"
-            )
+            raise ConfigError(f"configure() of {name!r} must leave isolation_level at None and no transaction open")
         journal = _value(connection, "PRAGMA journal_mode")
         synchronous = _value(connection, "PRAGMA synchronous")
         if journal not in ("wal", "delete", "truncate", "persist"):
@@ -286,8 +277,8 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         if synchronous < (_EXTRA if journal == "delete" else _FULL):
             need = "EXTRA (or another journal_mode)" if journal == "delete" else "FULL"
             raise ConfigError(
-                f"{name!r} has synchronous = {synchronous} with journal_mode = {journal}, and may lose a commit at a power "
-                f"failure: set synchronous to {need}"
+                f"{name!r} has synchronous = {synchronous} with journal_mode = {journal}, and may lose a commit at a "
+                f"power failure: set synchronous to {need}"
             )
 
 
@@ -316,12 +307,17 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         self.session = connection.lent_as = _Proxy(connection)
         with connection.own_statements():
             self._limit_waiting()
-            # Take the write lock now. A transaction that starts by reading cannot write once another transaction has written.
+            # Take the write lock now. A transaction that starts by reading cannot write once another transaction has
+            # written.
             connection.execute("BEGIN IMMEDIATE")
         self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
 
     def _interrupt(self) -> float:
-        """Interrupt the running statement. The watchdog repeats this until the branch ends, to catch later statements too."""
+        """
+        Interrupt the running statement.
+
+        The watchdog repeats this until the branch ends, to catch later statements too.
+        """
         with contextlib.suppress(sqlite3.ProgrammingError):  # the application has closed the connection
             self.connection.interrupt()
         return 0.0

@@ -1,12 +1,13 @@
 """
 Time limits for a database that has stopped answering.
 
-A healthy server ends statements and idle sessions at their timeouts. A frozen server, or one behind a network that drops all
-packets, does not, and the operating system would wait for hours. Drivers have no common timeout for an answer, but every driver
-stops waiting when its socket is shut down. So the watchdog's thread shuts down each socket that is watched for too long.
+A healthy server ends statements and idle sessions at their timeouts. A frozen server, or one behind a network that
+drops all packets, does not, and the operating system would wait for hours. Drivers have no common timeout for an
+answer, but every driver stops waiting when its socket is shut down. So the watchdog's thread shuts down each socket
+that is watched for too long.
 
-While a driver is still connecting, its socket is not accessible. `connect_in_time` covers that for drivers whose own timeout
-we cannot set.
+While a driver is still connecting, its socket is not accessible. `connect_in_time` covers that for drivers whose own
+timeout we cannot set.
 """
 
 from __future__ import annotations
@@ -41,7 +42,11 @@ Action = Callable[[], float | None]
 
 
 class Watchdog:
-    """A thread-safe timer that runs callbacks on a background thread. The thread exits after it has been idle for a while."""
+    """
+    A thread-safe timer that runs callbacks on a background thread.
+
+    The thread exits after it has been idle for a while.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -53,7 +58,8 @@ class Watchdog:
         """
         Shut down a socket after `seconds`. Return a number that can be passed to `unwatch` to cancel this.
 
-        A socket with an unread reply gets an extra `GRACE_SECONDS`, because its thread may be waiting for another server.
+        A socket with an unread reply gets an extra `GRACE_SECONDS`, because its thread may be waiting for another
+        server.
 
         Raises:
             OSError: The socket is closed.
@@ -61,7 +67,11 @@ class Watchdog:
         return self.call_after(seconds, _Socket(descriptor).expire)
 
     def call_after(self, seconds: float, action: Action) -> int:
-        """Schedule `action`, which must neither block nor raise, to run after `seconds`. Return a number for `unwatch`."""
+        """
+        Schedule `action`, which must neither block nor raise, to run after `seconds`.
+
+        Return a number for `unwatch`.
+        """
         number = next(self._numbers)
         with self._lock:
             if self._thread is None:
@@ -110,8 +120,8 @@ class _Socket:
                 return GRACE_SECONDS
             duplicate.shutdown(socket.SHUT_RDWR)
             log.warning(
-                "a connection to a database was shut down, because the server did not answer in time or its transaction "
-                "was still open after the timeout",
+                "a connection to a database was shut down, because the server did not answer in time or its "
+                "transaction was still open after the timeout",
                 extra={"event": "transaction.no-answer"},
             )
         return None
@@ -129,7 +139,11 @@ watchdog: Final = fork.PerProcess(Watchdog)
 
 @contextmanager
 def watching(descriptor: int, seconds: float) -> Iterator[None]:
-    """Shut a socket down if the block takes longer than `seconds`. The driver then raises its error for a lost connection."""
+    """
+    Shut a socket down if the block takes longer than `seconds`.
+
+    The driver then raises its error for a lost connection.
+    """
     number = watchdog.get().watch(descriptor, seconds)
     try:
         yield
@@ -141,7 +155,8 @@ def connect_in_time(connect: Callable[[], C], close: Callable[[C], object], seco
     """
     Call `connect` on another thread, and raise `TimeoutError` if it has not returned after `seconds`.
 
-    After a timeout, the thread keeps running until the driver gives up. A connection that arrives late is passed to `close`.
+    After a timeout, the thread keeps running until the driver gives up. A connection that arrives late is passed to
+    `close`.
     """
     attempt = start_thread(connect, "coordlib-connect")
 

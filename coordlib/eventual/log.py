@@ -1,4 +1,8 @@
-"""A replica's change log, which lists its keys in the order of their last change. Other replicas read it from a cursor."""
+"""
+A replica's change log, which lists its keys in the order of their last change.
+
+Other replicas read it from a cursor.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,11 @@ class Row(NamedTuple):
 
 
 class _Segment:
-    """A block of log rows. They are stored in columns, because a million small objects would slow the garbage collector."""
+    """
+    A block of log rows.
+
+    They are stored in columns, because a million small objects would slow the garbage collector.
+    """
 
     __slots__ = ("keys", "live", "maps", "numbers", "runs", "source_numbers")
 

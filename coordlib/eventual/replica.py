@@ -151,12 +151,7 @@ class Replica:
     """
 
     def __init__(
-        self,
-        run: int,
-        clock: HybridClock,
-        lock: AbstractContextManager[object],
-        *,
-        size_bytes_max: int,
+        self, run: int, clock: HybridClock, lock: AbstractContextManager[object], *, size_bytes_max: int
     ) -> None:
         self.run = run
         self.clock = clock
@@ -329,13 +324,9 @@ class Replica:
         wanted = [] if since else [self.maps[id] for id in ids if id in self.maps]
         if since or not names or sum(len(contents.entries) for contents in wanted) > ROWS_MAX:
             return self.log.after(since)
-        return sorted(
-            Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items()
-        )
+        return sorted(Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items())
 
-    def unsaved(
-        self, since: int, size_bytes_max: int
-    ) -> tuple[list[tuple[bytes, bytes, int, bytes]], int, bool]:
+    def unsaved(self, since: int, size_bytes_max: int) -> tuple[list[tuple[bytes, bytes, int, bytes]], int, bool]:
         """
         Return the changes after `since` that need to be written to disk, up to about `size_bytes_max`.
 
@@ -387,7 +378,9 @@ class Replica:
         return taken
 
     def number_of(self, place: Place) -> int:
-        """Return the change number after which a reader should resume, given its position, which may predate a restart."""
+        """
+        Return the change number after which a reader should resume, given its position, which may predate a restart.
+        """
         if place.run == self.run:
             return min(place.number, self.log.last)
         return min(place.number, self._past.get(place.run, 0))
@@ -504,9 +497,7 @@ class Replica:
         contents = self.maps.get(id)
         if contents is None:
             if len(id) < 2 or id[0] not in STRATEGIES:
-                raise RemoteProtocolError(
-                    "a map with an unknown strategy: is this node older than the others?"
-                )
+                raise RemoteProtocolError("a map with an unknown strategy: is this node older than the others?")
             contents = self.maps[id] = Contents(id)
             self._signal_news()
         return contents
@@ -532,7 +523,11 @@ class Replica:
         contents.count += self._count(contents, key, new, self.log.last) - was_live
 
     def _count(self, contents: Contents, key: bytes, state: bytes, last_number: int) -> bool:
-        """Add `state` to the memory totals, and track it as a tombstone if it is a deletion. Return True if the key is live."""
+        """
+        Add `state` to the memory totals, and track it as a tombstone if it is a deletion.
+
+        Return True if the key is live.
+        """
         size = _size_of(key, state)
         if contents.strategy.is_live(state):
             contents.live_bytes += size
@@ -559,7 +554,11 @@ class Replica:
         return False
 
     def _repair(self) -> None:
-        """Rebuild the log, timers and totals after an interrupted write. Each key has either its old state or its new one."""
+        """
+        Rebuild the log, timers and totals after an interrupted write.
+
+        Each key has either its old state or its new one.
+        """
         is_done = False
         while not is_done:
             with suppress(BaseException):  # another signal; the caller only sees the first one
@@ -568,9 +567,7 @@ class Replica:
 
     def _index(self) -> None:
         rows = sorted(
-            (number, id, key)
-            for id, contents in self.maps.items()
-            for key, (_, number) in contents.entries.items()
+            (number, id, key) for id, contents in self.maps.items() for key, (_, number) in contents.entries.items()
         )
         last = self.log.last
         self.log, self._removed, self._expired, self._timers = ChangeLog(), OrderedDict(), OrderedDict(), []
@@ -609,7 +606,11 @@ class Replica:
             wake()
 
     def take(self, watcher: Watcher, wake: Callable[[], object]) -> None:
-        """Move the changed keys to `watcher.taken`. If there are none, arrange for `wake` to be called on the next change."""
+        """
+        Move the changed keys to `watcher.taken`.
+
+        If there are none, arrange for `wake` to be called on the next change.
+        """
         with self.lock:
             if watcher.before and not watcher.taken:
                 taken = deque(watcher.before.items())

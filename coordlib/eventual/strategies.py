@@ -49,7 +49,11 @@ class Stamp(NamedTuple):
 
 
 class Strategy:
-    """The base class for the rules that encode and merge a map's values. A key that was never written has the state `b""`."""
+    """
+    The base class for the rules that encode and merge a map's values.
+
+    A key that was never written has the state `b""`.
+    """
 
     name: str
 
@@ -79,7 +83,11 @@ class Strategy:
         return FOREVER_MS
 
     def drop(self, state: bytes) -> bytes:
-        """Return a tombstone for the values in `state`. It does not delete concurrent writes that are not in `state`."""
+        """
+        Return a tombstone for the values in `state`.
+
+        It does not delete concurrent writes that are not in `state`.
+        """
         raise NotImplementedError
 
     def remove(self, state: bytes, stamp: Stamp) -> bytes:
@@ -182,14 +190,10 @@ class Causal(Strategy):
             return a
         (seen, values), (other_seen, other_values) = _decode(a), _decode(b)
         merged = {
-            dot: value
-            for dot, value in values.items()
-            if dot in other_values or dot[1] > other_seen.get(dot[0], 0)
+            dot: value for dot, value in values.items() if dot in other_values or dot[1] > other_seen.get(dot[0], 0)
         }
         merged.update(
-            (dot, value)
-            for dot, value in other_values.items()
-            if dot in values or dot[1] > seen.get(dot[0], 0)
+            (dot, value) for dot, value in other_values.items() if dot in values or dot[1] > seen.get(dot[0], 0)
         )
         for run, time in other_seen.items():
             seen[run] = max(time, seen.get(run, 0))
@@ -214,9 +218,7 @@ class Causal(Strategy):
         if self._choose is not None and self._choose([*new, *values.values()]) in values.values():
             return state
         last = stamp.time + len(new) - 1
-        return _encode(
-            {**seen, stamp.run: last}, {(stamp.run, last - n): value for n, value in enumerate(new)}
-        )
+        return _encode({**seen, stamp.run: last}, {(stamp.run, last - n): value for n, value in enumerate(new)})
 
     def add(self, state: bytes, value: bytes, stamp: Stamp) -> bytes:
         """Return `state` with `value` added to the existing values."""
@@ -229,7 +231,11 @@ class Causal(Strategy):
         return _encode(seen, {dot: old for dot, old in values.items() if old != value})
 
     def values(self, state: bytes) -> list[bytes]:
-        """Return the distinct values in `state` in sorted order. The "max" and "min" strategies return only the winner."""
+        """
+        Return the distinct values in `state` in sorted order.
+
+        The "max" and "min" strategies return only the winner.
+        """
         found = sorted(set(_decode(state)[1].values()))
         return [self._choose(found)] if self._choose is not None and found else found
 
@@ -258,15 +264,17 @@ def _parse(state: bytes, tables: tuple[tuple[type, ...], ...]) -> Any:
     if type(found) is not list or len(found) != len(tables):
         raise RemoteProtocolError("not a state of this strategy")
     for rows, types in zip(found, tables, strict=True):
-        if type(rows) is not list or any(
-            type(row) is not list or tuple(map(type, row)) != types for row in rows
-        ):
+        if type(rows) is not list or any(type(row) is not list or tuple(map(type, row)) != types for row in rows):
             raise RemoteProtocolError("a part of a state has the wrong type")
     return found
 
 
 def _rank(value: bytes) -> tuple[int, Any, bytes]:
-    """Return a sort key that orders numbers before strings, and strings before other values. Ties are broken by encoding."""
+    """
+    Return a sort key that orders numbers before strings, and strings before other values.
+
+    Ties are broken by encoding.
+    """
     decoded = cbor.decode_untrusted(value)
     kind = (int, float, str).index(type(decoded)) if type(decoded) in (int, float, str) else 3
     return max(1, kind), decoded if kind < 3 else 0, value
@@ -315,10 +323,7 @@ class CounterStrategy(Strategy):
 
     def drop(self, state: bytes) -> bytes:
         return _encode_counts(
-            {
-                writer: [last, total, last, total]
-                for writer, [last, total, *_] in _decode_counts(state).items()
-            }
+            {writer: [last, total, last, total] for writer, [last, total, *_] in _decode_counts(state).items()}
         )
 
     def add(self, state: bytes, amount: int, stamp: Stamp) -> bytes:
@@ -365,7 +370,9 @@ STRATEGIES: Final[dict[int, Strategy]] = {
 
 
 def strategy_number(name: str) -> int:
-    """Return the number that identifies the strategy called `name`, or raise UsageError if there is no such strategy."""
+    """
+    Return the number that identifies the strategy called `name`, or raise UsageError if there is no such strategy.
+    """
     for number, strategy in STRATEGIES.items():
         if strategy.name == name:
             return number

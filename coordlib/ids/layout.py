@@ -22,17 +22,7 @@ from typing import Final, Literal
 
 from coordlib.errors import ConfigError, UsageError
 
-__all__ = [
-    "COORDLIB_EPOCH_MS",
-    "DEFAULT",
-    "DISCORD",
-    "INSTAGRAM",
-    "JS53",
-    "LAYOUTS",
-    "SONYFLAKE",
-    "TWITTER",
-    "Layout",
-]
+__all__ = ["COORDLIB_EPOCH_MS", "DEFAULT", "DISCORD", "INSTAGRAM", "JS53", "LAYOUTS", "SONYFLAKE", "TWITTER", "Layout"]
 
 COORDLIB_EPOCH_MS: Final = 1_735_689_600_000
 """The default epoch, 2025-01-01T00:00Z."""
@@ -115,16 +105,9 @@ class Layout:
             room = ((_CALENDAR_MS - self.epoch) // self.unit_ms).bit_length() - 1
             raise ConfigError(
                 f"{self.time_bits} time_bits of {self.unit_ms} ms reach beyond the year 9999, the last one that dates "
-                f"support: use at most {room} time_bits"
-                + (", or a smaller unit_ms" if self.unit_ms > 1 else "")
+                f"support: use at most {room} time_bits" + (", or a smaller unit_ms" if self.unit_ms > 1 else "")
             )
-        _checked(
-            self.datacenter_bits,
-            "datacenter_bits",
-            0,
-            self.worker_bits,
-            "they are the high part of worker_bits",
-        )
+        _checked(self.datacenter_bits, "datacenter_bits", 0, self.worker_bits, "they are the high part of worker_bits")
         if not isinstance(self.worker_is_lowest, bool):
             raise ConfigError(f"worker_is_lowest must be True or False, not {self.worker_is_lowest!r}")
         if self.on_overflow not in ("borrow", "wait"):
@@ -158,7 +141,11 @@ class Layout:
         return self.start_of(self.units_max)
 
     def with_epoch(self, epoch_ms: int) -> Layout:
-        """Return a copy of this layout with another epoch, in milliseconds since 1970. Raise ConfigError if it is invalid."""
+        """
+        Return a copy of this layout with another epoch, in milliseconds since 1970.
+
+        Raise ConfigError if it is invalid.
+        """
         return dataclasses.replace(self, epoch_ms=epoch_ms)
 
     def start_of(self, unit: int) -> datetime:
@@ -206,7 +193,11 @@ class Layout:
         return rest >> self.worker_bits, sequence, rest & (self.workers - 1)
 
     def time_of(self, number: int) -> datetime:
-        """Return the start (UTC) of the time unit in which an id was minted. Raise UsageError if the id is out of range."""
+        """
+        Return the start (UTC) of the time unit in which an id was minted.
+
+        Raise UsageError if the id is out of range.
+        """
         return self.start_of(self.decompose(number)[0])
 
 
@@ -251,12 +242,7 @@ Source: Discord's developer documentation, "Snowflakes".
 """
 
 INSTAGRAM: Final = Layout(
-    time_bits=40,
-    sequence_bits=10,
-    worker_bits=13,
-    epoch_ms=1_314_220_021_721,
-    worker_is_lowest=False,
-    name="instagram",
+    time_bits=40, sequence_bits=10, worker_bits=13, epoch_ms=1_314_220_021_721, worker_is_lowest=False, name="instagram"
 )
 """
 Instagram's layout: 41 bits of milliseconds since 2011-08-24, 13 of shard and 10 of sequence number.
@@ -267,12 +253,7 @@ Source: Instagram Engineering, "Sharding & IDs at Instagram".
 """
 
 SONYFLAKE: Final = Layout(
-    time_bits=39,
-    sequence_bits=8,
-    worker_bits=16,
-    unit_ms=10,
-    epoch_ms=1_409_529_600_000,
-    name="sonyflake",
+    time_bits=39, sequence_bits=8, worker_bits=16, unit_ms=10, epoch_ms=1_409_529_600_000, name="sonyflake"
 )
 """
 The Sonyflake layout: 39 bits of time in 10 ms units, 8 bits of sequence number and 16 bits of machine number.

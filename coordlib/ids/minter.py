@@ -197,7 +197,9 @@ def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
 
 
 def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """Return `mint` and `publish` functions that use the minter's lock, for interpreters that run threads in parallel."""
+    """
+    Return `mint` and `publish` functions that use the minter's lock, for interpreters that run threads in parallel.
+    """
     fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO
@@ -403,8 +405,7 @@ class Minter:
                 self._is_stopped = True
                 self._stop(
                     lambda: ClusterClosed(
-                        "this id generator was closed together with its cluster: start the cluster again "
-                        "to use it"
+                        "this id generator was closed together with its cluster: start the cluster again to use it"
                     )
                 )
             return self._used_units()
@@ -485,8 +486,8 @@ class Minter:
         """
         if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= self._block_max:
             raise UsageError(
-                f"mint_many() gives 0 to {self._block_max} ids of the layout {self.layout.name!r} at once, not {count!r}: "
-                "call it several times"
+                f"mint_many() gives 0 to {self._block_max} ids of the layout {self.layout.name!r} at once, not "
+                f"{count!r}: call it several times"
             )
         while True:
             outcome = self._run_locked(self._take_block, count)
@@ -517,8 +518,8 @@ class Minter:
             # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
             if self._is_running:
                 raise UsageError(
-                    "a signal handler or a finalizer asked for an id while it interrupted another mint: mint ids outside "
-                    "the handler"
+                    "a signal handler or a finalizer asked for an id while it interrupted another mint: mint ids "
+                    "outside the handler"
                 )
             self._is_running = True
             try:

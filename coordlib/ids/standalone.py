@@ -60,18 +60,12 @@ class StandaloneIds:
         ForkedError: The generator was created in the parent of this forked process.
     """
 
-    def __init__(
-        self, worker: int, layout: Layout, clock: Callable[[], int], elapsed: Callable[[], int]
-    ) -> None:
+    def __init__(self, worker: int, layout: Layout, clock: Callable[[], int], elapsed: Callable[[], int]) -> None:
         if isinstance(worker, bool) or not isinstance(worker, int) or not 0 <= worker < layout.workers:
-            raise UsageError(
-                f"worker must be 0 to {layout.workers - 1} in the layout {layout.name!r}, not {worker!r}"
-            )
+            raise UsageError(f"worker must be 0 to {layout.workers - 1} in the layout {layout.name!r}, not {worker!r}")
         self.worker = worker
         self.layout = layout
-        self._minter = Minter(
-            layout, clock_ns=elapsed, max_ahead_ms=max(1000, layout.unit_ms), on_exhausted=self._wait
-        )
+        self._minter = Minter(layout, clock_ns=elapsed, max_ahead_ms=max(1000, layout.unit_ms), on_exhausted=self._wait)
         unit = (clock() // 1_000_000 - layout.epoch) // layout.unit_ms
         if unit < 0:
             raise UsageError(

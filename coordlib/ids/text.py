@@ -55,7 +55,8 @@ class _Form:
             value = self.values.get(digit)
             if value is None:
                 raise UsageError(
-                    f"{text!r} is not the {self.name} text of an id: {digit!r} at place {place + 1} is not in {self.digits}"
+                    f"{text!r} is not the {self.name} text of an id: "
+                    f"{digit!r} at place {place + 1} is not in {self.digits}"
                 )
             number = number * base + value
         if number > _ID_MAX:

@@ -43,9 +43,7 @@ class Source:
             must differ between parent and child after a fork.
     """
 
-    def __init__(
-        self, clock_ns: Callable[[], int] = time.time_ns, random: Callable[[int], bytes] = os.urandom
-    ) -> None:
+    def __init__(self, clock_ns: Callable[[], int] = time.time_ns, random: Callable[[int], bytes] = os.urandom) -> None:
         self._clock_ns = clock_ns
         self._random = random
         # Reentrant, so that we can detect a signal handler that interrupts a call in the same thread.
@@ -81,9 +79,7 @@ class Source:
                 else:
                     number = self._last + 1
                 if number >> _COUNTER_BITS + _TIME_BITS:
-                    raise IdOverflow(
-                        "the clock is after the year 10889, the end of UUIDs of version 7: set the clock"
-                    )
+                    raise IdOverflow("the clock is after the year 10889, the end of UUIDs of version 7: set the clock")
                 self._last = number
             finally:
                 self._is_running = False
@@ -131,6 +127,4 @@ def uuid7_time(value: uuid.UUID) -> datetime:
     try:
         return _UNIX + timedelta(milliseconds=value.int >> 80)
     except OverflowError as exc:
-        raise UsageError(
-            f"the time of {value}, {value.int >> 80} ms since 1970, is after the year 9999"
-        ) from exc
+        raise UsageError(f"the time of {value}, {value.int >> 80} ms since 1970, is after the year 9999") from exc

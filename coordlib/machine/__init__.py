@@ -10,12 +10,4 @@ from coordlib.machine.commands import StaleRequest, UnknownCommand, decode_reply
 from coordlib.machine.limits import Limits
 from coordlib.machine.machine import Machine
 
-__all__ = [
-    "Limits",
-    "Machine",
-    "StaleRequest",
-    "UnknownCommand",
-    "decode_reply",
-    "encode_error",
-    "pack_entry",
-]
+__all__ = ["Limits", "Machine", "StaleRequest", "UnknownCommand", "decode_reply", "encode_error", "pack_entry"]

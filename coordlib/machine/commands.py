@@ -25,29 +25,11 @@ import struct
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from functools import partial
-from typing import (
-    Annotated,
-    Any,
-    Concatenate,
-    Final,
-    Generic,
-    ParamSpec,
-    TypeAlias,
-    TypeVar,
-    get_args,
-    get_origin,
-)
+from typing import Annotated, Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar, get_args, get_origin
 
 from coordlib import errors
 from coordlib.cbor import MALFORMED, CBORError, check_keys, encode, encode_interruptibly, read
-from coordlib.errors import (
-    CoordError,
-    FatalError,
-    IndeterminateError,
-    RemoteProtocolError,
-    UsageError,
-    invariant,
-)
+from coordlib.errors import CoordError, FatalError, IndeterminateError, RemoteProtocolError, UsageError, invariant
 from coordlib.machine.limits import Limits, too_large
 
 
@@ -207,7 +189,9 @@ def _sized_bytes(limit: str) -> Check:
 
 
 def _sized(hint: Any, limit: str) -> Check:
-    """Return a validator for a sequence or mapping, whose length is bounded by the limit named `limit`, if one is given."""
+    """
+    Return a validator for a sequence or mapping, whose length is bounded by the limit named `limit`, if one is given.
+    """
     expected: type[Any] = dict if get_origin(hint) is Mapping else list
     checks = [check_of(part) for part in get_args(hint)]
 
@@ -234,10 +218,18 @@ D = TypeVar("D", bound="Declared[..., Any]")
 F = TypeVar("F", bound=Callable[..., Any])
 
 Guard: TypeAlias = "tuple[bytes, int] | None"
-"""A lock name and a fencing token. A guarded command fails with `LockLost` unless a holder of the lock has that token."""
+"""
+A lock name and a fencing token.
+
+A guarded command fails with `LockLost` unless a holder of the lock has that token.
+"""
 
 Part: TypeAlias = tuple[Any, ...]
-"""A call as a tuple of the method's number and its arguments. `Declared.part` builds it, and decoding turns it into a list."""
+"""
+A call as a tuple of the method's number and its arguments.
+
+`Declared.part` builds it, and decoding turns it into a list.
+"""
 
 Reply: TypeAlias = tuple[Any, ...]
 """The results of a command or query."""
@@ -496,7 +488,9 @@ ENTRY_HEADER_SIZE = _HEADER.size
 
 
 def pack_entry(elapsed_ms: int, session: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
-    """Build the data of a log entry from its header fields, which are unsigned 64-bit integers, and an encoded command."""
+    """
+    Build the data of a log entry from its header fields, which are unsigned 64-bit integers, and an encoded command.
+    """
     return _HEADER.pack(COMMAND_VERSION, elapsed_ms, session, sequence, acknowledged) + command
 
 

@@ -1,4 +1,8 @@
-"""Records of the effects that a command has caused. The state machine only reports them, and the member acts on them."""
+"""
+Records of the effects that a command has caused.
+
+The state machine only reports them, and the member acts on them.
+"""
 
 from __future__ import annotations
 

@@ -118,9 +118,7 @@ class ExpiryIndex:
         """Return the earliest deadline of any key, or None if no key has one."""
         if not len(self._order):
             return None
-        firsts = [
-            next(self._order.items(bytes([kind]), bytes([kind + 1])), None) for kind in (_URGENT, _TIME)
-        ]
+        firsts = [next(self._order.items(bytes([kind]), bytes([kind + 1])), None) for kind in (_URGENT, _TIME)]
         return min([_ORDER.unpack_from(first[0])[1] for first in firsts if first is not None], default=None)
 
     def _places(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -185,7 +185,9 @@ class History:
         return self._shift + bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
     def take(self, first: int, end: int) -> list[ChangeFields] | None:
-        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them has been dropped."""
+        """
+        Return the changes numbered from `first` up to but excluding `end`, or None if any of them has been dropped.
+        """
         position = first - self._shift
         return None if position < self._dropped else self._changes[position : end - self._shift]
 
@@ -269,7 +271,11 @@ class History:
         self.add(revision, date_ms, elapsed_ms, key, present, old)
 
     def check_invariants(self, table: dict[bytes, bytes]) -> None:
-        """Verify that the history is consistent with itself and with `table`, the map's current content. Used by tests."""
+        """
+        Verify that the history is consistent with itself and with `table`, the map's current content.
+
+        Used by tests.
+        """
         changes = self._changes[self._dropped :]
         records: dict[bytes, bytes | None] = {}
         last: dict[bytes, int] = {}

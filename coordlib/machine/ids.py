@@ -384,8 +384,7 @@ class IdWindows(Kind):
         limit = max(1, min(limit, _GENERATORS_SHOWN))
         names = sorted([name for name in self._generators if after is None or name > after])
         rows = [
-            (name, tuple(self._generators[name].layout), len(self._generators[name].free_at))
-            for name in names[:limit]
+            (name, tuple(self._generators[name].layout), len(self._generators[name].free_at)) for name in names[:limit]
         ]
         return rows, len(names) > limit, self.lead_ms()
 
@@ -420,12 +419,8 @@ class IdWindows(Kind):
             invariant(ended <= self._generators[name].layout.units, "a window beyond the time of %r", name)
             seen[name][worker] = 0 if held.lease <= self.fence else held.free_at
         for name, generator in self._generators.items():
-            invariant(
-                seen[name] == generator.free_at, "index of the workers of %r differs from the table", name
-            )
-            invariant(
-                set(seen[name]) == set(range(len(seen[name]))), "workers of %r are not consecutive", name
-            )
+            invariant(seen[name] == generator.free_at, "index of the workers of %r differs from the table", name)
+            invariant(set(seen[name]) == set(range(len(seen[name]))), "workers of %r are not consecutive", name)
             due = {worker for at, worker in generator.heap if at <= generator.free_at[worker]}
             invariant(due == set(seen[name]), "a worker of %r would never be found free", name)
         invariant(len(self.layouts) == len(self._generators), "a layout without a generator")
@@ -446,7 +441,9 @@ class IdWindows(Kind):
         return self.ahead_ms + lead_ms
 
     def _is_stranded(self, layout: GeneratorLayout, units_left: int) -> bool:
-        """Return True if a lease has more time left than the longest window allows, a sign that the date has moved back."""
+        """
+        Return True if a lease has more time left than the longest window allows, a sign that the date has moved back.
+        """
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
 
     def _choose(self, name: bytes, generator: _Generator, now: int) -> int:

@@ -121,7 +121,11 @@ class Context(Space):
 
     @property
     def date_ms(self) -> int:
-        """The date of the command, in ms since 1970. It can be corrected backwards, so never use it to measure durations."""
+        """
+        The date of the command, in ms since 1970.
+
+        It can be corrected backwards, so never use it to measure durations.
+        """
         return self.now_ms + self.date_offset_ms
 
     def present_ms(self) -> int:
@@ -182,7 +186,9 @@ class Kind:
         raise NotImplementedError
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
-        """Return all of this kind's tables, ledgers and histories by name, in the order in which snapshots store them."""
+        """
+        Return all of this kind's tables, ledgers and histories by name, in the order in which snapshots store them.
+        """
         return {name: getattr(self, name) for name in self.TABLES}
 
     def load(self, table: Any, key: bytes, record: bytes) -> None:

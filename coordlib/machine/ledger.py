@@ -111,7 +111,9 @@ class Ledger:
             del self._blocks[0], self._firsts[0]
 
     def after(self, gtid: bytes | None, limit: int) -> list[bytes]:
-        """Return up to `limit` gtids greater than `gtid` in ascending order, or from the beginning if `gtid` is None."""
+        """
+        Return up to `limit` gtids greater than `gtid` in ascending order, or from the beginning if `gtid` is None.
+        """
         found: list[bytes] = []
         number = 0 if gtid is None else max(0, bisect_right(self._firsts, gtid) - 1)
         for block in self._blocks[number : number + limit // 2 + 2]:
@@ -150,9 +152,7 @@ class Ledger:
 
     def check_invariants(self) -> list[bytes]:
         """Verify the ledger's internal consistency, and return all of its gtids. Used by tests."""
-        invariant(
-            all(0 < len(block) <= _BLOCK_BYTES_MAX for block in self._blocks), "a block of a wrong size"
-        )
+        invariant(all(0 < len(block) <= _BLOCK_BYTES_MAX for block in self._blocks), "a block of a wrong size")
         invariant([block[:_GTID] for block in self._blocks] == self._firsts, "the firsts are not the blocks'")
         data = b"".join(self._blocks)
         gtids = [data[offset : offset + _GTID] for offset in range(0, len(data), RECORD_BYTES)]
@@ -170,7 +170,9 @@ class LedgerView:
         self._blocks = blocks
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield all records in fixed-size chunks, so that the output does not depend on how they are divided into blocks."""
+        """
+        Yield all records in fixed-size chunks, so that the output does not depend on how they are divided into blocks.
+        """
         waiting = bytearray()
         for block in self._blocks:
             waiting += block

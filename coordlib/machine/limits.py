@@ -17,8 +17,7 @@ ENTRY_OVERHEAD_BYTES = 128
 """The measured memory cost of an entry beyond the bytes of its key and value: two object headers and a dict slot."""
 
 RESERVED_MAPS = frozenset(
-    b"coordlib." + name
-    for name in b"barrier consumers election group latch lease once_per projections".split()
+    b"coordlib." + name for name in b"barrier consumers election group latch lease once_per projections".split()
 )
 """
 The maps that coordlib's own coordination primitives use.

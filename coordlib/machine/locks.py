@@ -29,32 +29,13 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import StaleGrant, UsageError, invariant
-from coordlib.machine.commands import (
-    UINT_MAX,
-    KeyRole,
-    Name,
-    Reply,
-    Text,
-    Uint,
-    command,
-    condition,
-    query,
-    write,
-)
+from coordlib.machine.commands import UINT_MAX, KeyRole, Name, Reply, Text, Uint, command, condition, query, write
 from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.table import BytesTable, Table
 
-__all__ = [
-    "DELAY_MS_MAX",
-    "NAMES_MAX",
-    "SHARED",
-    "AcquisitionState",
-    "LockState",
-    "Locks",
-    "Terms",
-]
+__all__ = ["DELAY_MS_MAX", "NAMES_MAX", "SHARED", "AcquisitionState", "LockState", "Locks", "Terms"]
 
 GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 
@@ -97,17 +78,7 @@ _PLAIN: Final = Terms()
 class AcquisitionRecord:
     """A request for one or more locks, either waiting or granted. Only `Locks` may modify it."""
 
-    __slots__ = (
-        "is_broken",
-        "names",
-        "pins",
-        "sequence",
-        "session",
-        "since_ms",
-        "terms",
-        "token",
-        "until_ms",
-    )
+    __slots__ = ("is_broken", "names", "pins", "sequence", "session", "since_ms", "terms", "token", "until_ms")
 
     def __init__(self, session: int, sequence: int, names: list[bytes], terms: Terms) -> None:
         self.session = session
@@ -190,15 +161,7 @@ class _LockTable(Table[LockState]):
 def _freeze(lock: LockState) -> bytes:
     everyone = [*lock.holders.values(), *lock.waiters]
     rows = [
-        (
-            each.session,
-            each.sequence,
-            each.token,
-            each.since_ms,
-            each.is_broken,
-            each.until_ms,
-            *each.terms,
-        )
+        (each.session, each.sequence, each.token, each.since_ms, each.is_broken, each.until_ms, *each.terms)
         for each in everyone
     ]
     return encode(rows)
@@ -327,8 +290,9 @@ class Locks(Kind):
         """
         Take a lock away from its holders immediately, even though they may still be relying on it.
 
-        This does not wait for prepared transactions that the lock guards. The former holders are remembered until they confirm
-        the loss, so that any later leader can notify them. Reply with whether the lock was held, and the oldest holder's token.
+        This does not wait for prepared transactions that the lock guards. The former holders are remembered until they
+        confirm the loss, so that any later leader can notify them. Reply with whether the lock was held, and the oldest
+        holder's token.
         """
         holders = self._holders(lock)
         self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
@@ -400,11 +364,10 @@ class Locks(Kind):
             )
         return holder
 
-    def pin(
-        self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]
-    ) -> None:
+    def pin(self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]) -> None:
         """
-        Prevent the locks in `guards` from passing to new holders until all the given transaction branches have finished.
+        Prevent the locks in `guards` from passing to new holders until all the given transaction branches have
+        finished.
 
         Each guard is a (lock, token) pair that must identify a current holder.
         """
@@ -513,10 +476,7 @@ class Locks(Kind):
             (context.owner_of(each.session), each.state, each.token, now_ms - each.since_ms)
             for each in islice(held.holders.values(), _CONTENDERS_SHOWN)
         ]
-        rows += [
-            (context.owner_of(each.session), "waiting", 0, 0)
-            for each in islice(held.waiters, _CONTENDERS_SHOWN)
-        ]
+        rows += [(context.owner_of(each.session), "waiting", 0, 0) for each in islice(held.waiters, _CONTENDERS_SHOWN)]
         return (rows,)
 
     @query(20, KeyRole.READ_ONLY)
@@ -530,9 +490,7 @@ class Locks(Kind):
         for name in locks:
             lock = self.table.get(name) or LockState()
             if (other := lock.waiter if lock.has_room(permits) else lock.holder) is not None:
-                return (
-                    (name, other.session, self.context.owner_of(other.session), other.state, other.token),
-                )
+                return ((name, other.session, self.context.owner_of(other.session), other.state, other.token),)
         return (None,)
 
     @query(22, KeyRole.READ_ONLY)
@@ -546,7 +504,9 @@ class Locks(Kind):
         return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
-        """Return a notice for each revoked or seized lock that `session` has not yet released, for the leader to resend."""
+        """
+        Return a notice for each revoked or seized lock that `session` has not yet released, for the leader to resend.
+        """
         mine = self._by_session.get(session, {}).values()
         held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
         return held + [LockBroken(*row) for row in self.seized if row[0] == session]
@@ -594,22 +554,16 @@ class Locks(Kind):
         pins = Counter([each for _, record in self.pins.items() for each in self._pinned_by(record)])
         for each in seen:
             invariant(each.pins == pins[each], "count of pins is wrong")
-            invariant(
-                each.token & ((1 << GRANTS_BITS) - 1) <= self.grants, "token %d was never given", each.token
-            )
+            invariant(each.token & ((1 << GRANTS_BITS) - 1) <= self.grants, "token %d was never given", each.token)
             if each.until_ms == _UNTIL_UNPINNED:
                 invariant(each.pins, "an acquisition of session %d waits for no branch", each.session)
                 continue
             is_alive = self.context.is_alive(each.session)
-            invariant(
-                is_alive != bool(each.until_ms), "session %d has ended, its acquisition has not", each.session
-            )
+            invariant(is_alive != bool(each.until_ms), "session %d has ended, its acquisition has not", each.session)
         indexed = {each: list(each.names) for mine in self._by_session.values() for each in mine.values()}
         invariant(seen == indexed, "index by session differs from the table")
         invariant(self.acquisitions == sum(map(len, seen.values())), "count of acquisitions is wrong")
-        delayed = sorted(
-            [(each.until_ms, each.session, each.sequence) for each in seen if each.state == "delayed"]
-        )
+        delayed = sorted([(each.until_ms, each.session, each.sequence) for each in seen if each.state == "delayed"])
         invariant(delayed == self._delayed, "index of delays differs from the table")
 
     def _lock(self, name: bytes) -> LockState:
@@ -680,7 +634,9 @@ class Locks(Kind):
         self._pass_on(sorted({name for each in acquisitions for name in each.names}))
 
     def _pass_on(self, names: Iterable[bytes]) -> None:
-        """Grant the named locks to any waiters that are now eligible, and delete locks that have no holders or waiters."""
+        """
+        Grant the named locks to any waiters that are now eligible, and delete locks that have no holders or waiters.
+        """
         context, todo = self.context, deque(names)
         while todo:
             name = todo.popleft()

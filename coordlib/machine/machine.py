@@ -41,15 +41,7 @@ from coordlib.machine.commands import (
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.kind import (
-    BEGINNING,
-    Contacts,
-    Context,
-    EventSource,
-    EventUnavailable,
-    Kind,
-    MachineProgress,
-)
+from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, EventUnavailable, Kind, MachineProgress
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -187,13 +179,7 @@ class Machine:
     # --- before append ------------------------------------------------------------------------------------
 
     def check(
-        self,
-        session: int,
-        sequence: int,
-        acknowledged: int,
-        command: bytes,
-        pending: int = 0,
-        pending_bytes: int = 0,
+        self, session: int, sequence: int, acknowledged: int, command: bytes, pending: int = 0, pending_bytes: int = 0
     ) -> None:
         """
         Validate a request before it is appended to the log, without changing the state.
@@ -382,7 +368,8 @@ class Machine:
     @property
     def news(self) -> dict[object, list[bytes]] | None:
         """
-        The recent changes that may wake waiting queries (see `Context.news`). The caller must reset this after reading it.
+        The recent changes that may wake waiting queries (see `Context.news`). The caller must reset this after reading
+        it.
         """
         return self._context.news
 
@@ -420,9 +407,11 @@ class Machine:
 
     def free_slice(self, leaves: int = 32) -> bool:
         """
-        Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains to be freed.
+        Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains to be
+        freed.
 
-        Call this between iterations of the node's loop. Freeing 32 leaves of a cleared table takes a millisecond or two.
+        Call this between iterations of the node's loop. Freeing 32 leaves of a cleared table takes a millisecond or
+        two.
         """
         self.close_cursors(self.elapsed_ms - CURSOR_IDLE_MS_MAX)
         return self._reclaimer.free(leaves)
@@ -444,9 +433,7 @@ class Machine:
 
         This is fast regardless of the number of keys. Several snapshots may be open at once, and each must be closed.
         """
-        header = pack_block(
-            Block.HEADER, self.applied_index, self.elapsed_ms, self.date_offset_ms, list(self.limits)
-        )
+        header = pack_block(Block.HEADER, self.applied_index, self.elapsed_ms, self.date_offset_ms, list(self.limits))
         kinds: list[KindView] = []
         for kind in self._context.kinds.values():
             fields = {name: getattr(kind, name) for name in kind.FIELDS}
@@ -463,7 +450,11 @@ class Machine:
         return SnapshotSource(pack_all(header, kinds), close)
 
     def begin_restore(self) -> SnapshotSink:
-        """Start building a new state from a snapshot. The current state stays in use until the sink's `finish` is called."""
+        """
+        Start building a new state from a snapshot.
+
+        The current state stays in use until the sink's `finish` is called.
+        """
         restore = _Restore(self._reclaimer)
 
         def finish() -> None:
@@ -496,13 +487,15 @@ class Machine:
             source.close()
 
     def check_invariants(self) -> None:
-        """Verify that all derived data is consistent with its source. This is slow, and is meant for tests and simulation."""
+        """
+        Verify that all derived data is consistent with its source.
+
+        This is slow, and is meant for tests and simulation.
+        """
         size = 0
         for kind in self._context.kinds.values():
             kind.check_invariants()
-            size += sum(
-                [table.size_bytes for table in kind.tables().values() if isinstance(table, BytesTable)]
-            )
+            size += sum([table.size_bytes for table in kind.tables().values() if isinstance(table, BytesTable)])
         invariant(size == self._context.size_bytes, "size of the state")
 
 

@@ -17,9 +17,7 @@ def _check_bound(value: Any, limits: Limits) -> None:
         raise malformed("not bytes")
     # A bound may be one byte longer than a key, because `key + b"\0"` is the successor of `key`.
     if len(value) > limits.key_size_bytes_max + 1:
-        raise too_large(
-            "a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1
-        )
+        raise too_large("a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1)
 
 
 def _check_history_size(value: Any, limits: Limits) -> None:

@@ -77,7 +77,11 @@ Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
 
 @lru_cache(maxsize=32)
 def _split_names(names: bytes) -> frozenset[bytes]:
-    """Split joined map names. The result is cached, because clients repeatedly ask for the same, possibly long, list."""
+    """
+    Split joined map names.
+
+    The result is cached, because clients repeatedly ask for the same, possibly long, list.
+    """
     return frozenset(names.split(NAME_SEPARATOR))
 
 
@@ -139,7 +143,11 @@ class Maps(Kind):
 
     @command(37, KeyRole.CLIENT)
     def popitem(self, name: Name) -> Reply:
-        """Remove the smallest key. Reply with the key and its value (both None if the map is empty), and the revision."""
+        """
+        Remove the smallest key.
+
+        Reply with the key and its value (both None if the map is empty), and the revision.
+        """
         table = self.maps.get(name)
         if table is None:
             return None, None, self.context.index
@@ -197,7 +205,8 @@ class Maps(Kind):
     @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
         """
-        Set a map's history limits, which persist even while it is empty. None selects the default. Reply with the revision.
+        Set a map's history limits, which persist even while it is empty. None selects the default. Reply with the
+        revision.
 
         Raises:
             QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
@@ -229,13 +238,7 @@ class Maps(Kind):
 
     @command(43, KeyRole.CLIENT)
     def put_expiring(
-        self,
-        name: Name,
-        key: Key,
-        value: Value,
-        ttl_ms: Uint | None,
-        ends_with_session: bool,
-        is_new: bool = False,
+        self, name: Name, key: Key, value: Value, ttl_ms: Uint | None, ends_with_session: bool, is_new: bool = False
     ) -> Reply:
         """
         Set a key that expires after `ttl_ms` or when the sending session ends, and reply with the revision.
@@ -259,13 +262,7 @@ class Maps(Kind):
 
     @put_expiring.before_append
     def _check_put_expiring(
-        self,
-        name: bytes,
-        key: bytes,
-        value: bytes,
-        ttl_ms: int | None,
-        ends_with_session: bool,
-        is_new: bool = False,
+        self, name: bytes, key: bytes, value: bytes, ttl_ms: int | None, ends_with_session: bool, is_new: bool = False
     ) -> None:
         context = self.context
         if is_new and self._record(name, key) is not None:
@@ -324,7 +321,11 @@ class Maps(Kind):
                 self._expire(*place)
 
     def _expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
-        """Return a key's expiry, or None if it has none. Obsolete entries left by `clear` on a large map are ignored."""
+        """
+        Return a key's expiry, or None if it has none.
+
+        Obsolete entries left by `clear` on a large map are ignored.
+        """
         expiry, record = self.expiries.get(name, key), self._record(name, key)
         if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
             return None
@@ -338,7 +339,11 @@ class Maps(Kind):
 
     @command(42, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> Reply:
-        """Remove one batch of expired keys and old history, which takes a few ms. `due_ms` shows whether more work remains."""
+        """
+        Remove one batch of expired keys and old history, which takes a few ms.
+
+        `due_ms` shows whether more work remains.
+        """
         now_ms = self.context.now_ms
         for place in self.expiries.due(now_ms, ENDED_MAX):
             self._expire(*place)
@@ -410,7 +415,8 @@ class Maps(Kind):
         """
         Return True if no key with start <= key < stop has changed after `revision`.
 
-        To be safe, return False if the changes since `revision` are too numerous to check or are no longer in the history.
+        To be safe, return False if the changes since `revision` are too numerous to check or are no longer in the
+        history.
         """
         history = self.histories.get(name)
         if history is None:
@@ -435,7 +441,11 @@ class Maps(Kind):
         ttl_ms: Uint | None = None,
         keeps_expiry: bool = False,
     ) -> None:
-        """Set a key within a transaction. The ttl starts at the commit, and `keeps_expiry` preserves an existing expiry."""
+        """
+        Set a key within a transaction.
+
+        The ttl starts at the commit, and `keeps_expiry` preserves an existing expiry.
+        """
         changes.setdefault(name, {})[key] = _Expiring(value, ttl_ms, keeps_expiry=keeps_expiry)
 
     @write(1)
@@ -527,7 +537,11 @@ class Maps(Kind):
 
     @query(12, KeyRole.READ_ONLY)
     def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
-        """Reply with the values of `keys` in order, using None for absent keys. The list ends early if the page is full."""
+        """
+        Reply with the values of `keys` in order, using None for absent keys.
+
+        The list ends early if the page is full.
+        """
         values: list[bytes | None] = []
         size = 0
         for key in keys:
@@ -554,7 +568,9 @@ class Maps(Kind):
 
     @query(10, KeyRole.READ_ONLY)
     def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
-        """Reply with whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
+        """
+        Reply with whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None.
+        """
         record, expiry = self._record(name, key), self._expiry(name, key)
         if record is None or expected not in (None, record[_PREFIX:]):
             return False, None
@@ -569,12 +585,15 @@ class Maps(Kind):
 
     @query(6, KeyRole.READ_ONLY)
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """List maps by name. Reply with [map, number of keys, size in bytes, revision] rows, and whether more follow."""
+        """
+        List maps by name.
+
+        Reply with [map, number of keys, size in bytes, revision] rows, and whether more follow.
+        """
         limit = max(1, min(limit, self.context.scan_items_max))
         names = sorted([name for name in self.maps if after is None or name > after])
         rows = [
-            (name, len(self.maps[name]), self.maps[name].size_bytes, self.revisions[name])
-            for name in names[:limit]
+            (name, len(self.maps[name]), self.maps[name].size_bytes, self.revisions[name]) for name in names[:limit]
         ]
         return rows, len(names) > limit
 
@@ -628,7 +647,11 @@ class Maps(Kind):
 
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> Reply:
-        """Reply with the number of keys at `revision`, or None if the caller should retry. See `versions` for the errors."""
+        """
+        Reply with the number of keys at `revision`, or None if the caller should retry.
+
+        See `versions` for the errors.
+        """
         source = self._as_of(name, revision)
         return (None if source is None else len(source),)
 
@@ -712,9 +735,7 @@ class Maps(Kind):
         up_to = self.context.index if until is None else min(until, self.context.index)
         found: list[tuple[bytes, int, int, bytes, bytes | None, bytes | None]] = []
         size = 0
-        for name, change in islice(
-            self._changes_of(names, since, start, stop), min(skip, INT_RANGE[-1]), None
-        ):
+        for name, change in islice(self._changes_of(names, since, start, stop), min(skip, INT_RANGE[-1]), None):
             revision, time_ms, key, new, old, _, _ = change
             if revision > up_to or (found and size >= limit_bytes):
                 return min(up_to, revision - 1), found
@@ -733,7 +754,11 @@ class Maps(Kind):
 
     @changes.waits_for
     def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
-        """Return the keys, key ranges or maps in which a write should wake a waiting `changes` query. See `_announce`."""
+        """
+        Return the keys, key ranges or maps in which a write should wake a waiting `changes` query.
+
+        See `_announce`.
+        """
         wanted = _split_names(names)
         if len(wanted) > _TOPICS_MAX:
             return {"maps": wanted}
@@ -783,7 +808,10 @@ class Maps(Kind):
         return names
 
     def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
-        """Return True if `key` is known not to have changed between revision `since` and the start of the retained history."""
+        """
+        Return True if `key` is known not to have changed between revision `since` and the start of the retained
+        history.
+        """
         history = self.histories.get(name)
         if history is None:
             return False
@@ -825,7 +853,9 @@ class Maps(Kind):
         return rows, False
 
     def _check_revision(self, name: bytes, revision: int) -> None:
-        """Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if it is not in the map's history."""
+        """
+        Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if it is not in the map's history.
+        """
         check_not_lost(self.gaps, "revision", revision)
         present = self.context.index
         if revision > present:
@@ -867,9 +897,7 @@ class Maps(Kind):
     def _begin_history(self, name: bytes) -> History:
         limits = self.context.limits
         if len(self.histories) >= 3 * limits.maps_max:
-            ceased = [
-                (each.revision, other) for other, each in self.histories.items() if self._is_defunct(other)
-            ]
+            ceased = [(each.revision, other) for other, each in self.histories.items() if self._is_defunct(other)]
             for _, oldest in nsmallest(1 + limits.maps_max // 16, ceased):
                 self._forget(oldest)
         history = self.histories[name] = History(self.forgotten, *self._default_history)
@@ -891,7 +919,9 @@ class Maps(Kind):
         self.forgotten = max(self.forgotten, history.revision)
 
     def _shrink_histories(self) -> None:
-        """If the histories together exceed their size limit, drop a batch of the oldest changes from the largest history."""
+        """
+        If the histories together exceed their size limit, drop a batch of the oldest changes from the largest history.
+        """
         maximum = self.context.limits.history_size_bytes_max
         if self.history_bytes <= maximum:
             return
@@ -946,9 +976,7 @@ class Maps(Kind):
 
     def check_invariants(self) -> None:
         invariant(all(map(len, self.maps.values())), "an empty map")
-        invariant(
-            self.maps.keys() == self.revisions.keys(), "a map without a revision, or the other way round"
-        )
+        invariant(self.maps.keys() == self.revisions.keys(), "a map without a revision, or the other way round")
         invariant(self.maps.keys() <= self.histories.keys(), "a map without a history")
         for name, history in self.histories.items():
             history.check_invariants(dict(self.maps[name].items()) if name in self.maps else {})

@@ -36,7 +36,11 @@ MEMBERS_MAX: Final = 30
 """The maximum number of members, which leaves room to replace every member of the largest new cluster at once."""
 
 NAME_LENGTH_MAX: Final = 63
-"""The maximum length of a member's name. It matches the limit in the settings, and keeps names short enough to transmit."""
+"""
+The maximum length of a member's name.
+
+It matches the limit in the settings, and keeps names short enough to transmit.
+"""
 
 
 class MemberRecord(NamedTuple):
@@ -83,7 +87,11 @@ class MemberRegistry(Kind):
         self.version = 0
 
     def found(self, members: Iterable[tuple[str, str, bytes]]) -> None:
-        """Set the founding members of a new cluster, each given as (node, endpoint, disk id). The disk id may be empty."""
+        """
+        Set the founding members of a new cluster, each given as (node, endpoint, disk id).
+
+        The disk id may be empty.
+        """
         self._store([MemberRecord(*member) for member in members], 0)
 
     def records(self) -> dict[str, MemberRecord]:
@@ -169,7 +177,8 @@ class MemberRegistry(Kind):
             record = records.setdefault(name, new)
             if (record.endpoint, record.goal, record.removal) != (endpoint, new.goal, ""):
                 raise ConditionFailed(
-                    f"{name!r} is a member already ({record.state}): use `replace` for a new disk, or `promote` for a vote",
+                    f"{name!r} is a member already ({record.state}): use `replace` for a new disk, "
+                    "or `promote` for a vote",
                     node=name,
                 )
         for name in remove:
@@ -195,9 +204,7 @@ class MemberRegistry(Kind):
             if role or not record.removal:
                 records[name] = record._replace(role=role)
             elif record.removal == REPLACED:
-                records[name] = MemberRecord(
-                    name, record.next_endpoint, b"", self.context.index, "", record.goal
-                )
+                records[name] = MemberRecord(name, record.next_endpoint, b"", self.context.index, "", record.goal)
         return records
 
     @query(32, KeyRole.READ_ONLY)
@@ -218,7 +225,10 @@ class MemberRegistry(Kind):
 
     @query(106, KeyRole.READ_ONLY)
     def member_list(self) -> Reply:
-        """Reply with the members' records, sorted by name, and each member's address and reachability as seen from this one."""
+        """
+        Reply with the members' records, sorted by name, and each member's address and reachability as seen from this
+        one.
+        """
         contacts = self.context.contacts()
         # A cluster whose log is in etcd has no records. Its members are simply the running processes.
         return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)

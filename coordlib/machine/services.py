@@ -64,9 +64,7 @@ class Services(Kind):
         return (self._remove(self.context.session, service),)
 
     @query(72, KeyRole.READ_ONLY)
-    def listing(
-        self, service: Word | None = None, after: tuple[Word, Uint] | None = None, limit: Uint = 1000
-    ) -> Reply:
+    def listing(self, service: Word | None = None, after: tuple[Word, Uint] | None = None, limit: Uint = 1000) -> Reply:
         """
         List the registrations for one service, or for all services if `service` is None.
 
@@ -109,10 +107,7 @@ class Services(Kind):
         by_name = {(session, name) for name, sessions in self._by_name.items() for session in sessions}
         invariant(seen == by_session == by_name, "an index of the services differs from the table")
         invariant(all(self._by_session.values()) and all(self._by_name.values()), "an empty index")
-        invariant(
-            all(self.context.is_alive(session) for session, _ in seen),
-            "a service of a session that has ended",
-        )
+        invariant(all(self.context.is_alive(session) for session, _ in seen), "a service of a session that has ended")
 
     def _add_to_indexes(self, session: int, service: str) -> None:
         self._by_session.setdefault(session, {})[service] = None

@@ -53,17 +53,7 @@ class LiveSession(NamedTuple):
 class Session:
     """The replicated state of one session, including its stored replies. Only `Sessions` may modify it."""
 
-    __slots__ = (
-        "id",
-        "mark",
-        "nonce",
-        "opened_ms",
-        "owner",
-        "remaining_ms",
-        "replies",
-        "replies_bytes",
-        "ttl_ms",
-    )
+    __slots__ = ("id", "mark", "nonce", "opened_ms", "owner", "remaining_ms", "replies", "replies_bytes", "ttl_ms")
 
     def __init__(self, id: int, nonce: bytes, ttl_ms: int, owner: str, opened_ms: int) -> None:
         self.id = id
@@ -95,9 +85,7 @@ def _freeze(session: Session) -> bytes:
 def _check_ttl(value: Any, limits: Limits) -> None:
     check_uint(value, limits)
     if not limits.session_ttl_ms_min <= value <= limits.session_ttl_ms_max:
-        raise UsageError(
-            f"a TTL must be {limits.session_ttl_ms_min} to {limits.session_ttl_ms_max} ms, not {value}"
-        )
+        raise UsageError(f"a TTL must be {limits.session_ttl_ms_min} to {limits.session_ttl_ms_max} ms, not {value}")
 
 
 def _check_remaining(value: Any, limits: Limits) -> None:
@@ -132,7 +120,11 @@ class Sessions(Kind):
 
     @command(1, KeyRole.CLIENT, needs_session=False)
     def open(self, nonce: Identity, ttl_ms: Ttl, owner: Text) -> Reply:
-        """Open a session and reply with its id. If a live session was opened with the same nonce, reply with its id instead."""
+        """
+        Open a session and reply with its id.
+
+        If a live session was opened with the same nonce, reply with its id instead.
+        """
         context = self.context
         id = self._nonces.get(nonce)
         if id is None:
@@ -223,8 +215,7 @@ class Sessions(Kind):
             raise _stale(id, sequence, session.mark)
         limits, replies = self.context.limits, session.replies
         if sequence > acknowledged and (
-            len(replies) + pending >= limits.replies_max
-            or session.replies_bytes >= limits.replies_size_bytes_max
+            len(replies) + pending >= limits.replies_max or session.replies_bytes >= limits.replies_size_bytes_max
         ):
             kept = [reply for number, reply in replies.items() if number >= acknowledged]
             if len(kept) + pending >= limits.replies_max:
@@ -296,9 +287,7 @@ class Sessions(Kind):
         session = self._live.get(id)
         if session is not None and sequence >= session.mark and sequence not in session.replies:
             error = StaleRequest(
-                f"request {sequence} of session {id} was withdrawn before it arrived",
-                session=id,
-                sequence=sequence,
+                f"request {sequence} of session {id} was withdrawn before it arrived", session=id, sequence=sequence
             )
             self.finish(id, sequence, encode_error(error))
 
@@ -369,6 +358,4 @@ def _misnumbered(sequence: int, acknowledged: int) -> RemoteProtocolError:
 
 
 def _overloaded(limit: str, maximum: int) -> Overloaded:
-    return Overloaded(
-        f"{limit} ({maximum}) is reached: take in replies, then retry", limit=limit, maximum=maximum
-    )
+    return Overloaded(f"{limit} ({maximum}) is reached: take in replies, then retry", limit=limit, maximum=maximum)

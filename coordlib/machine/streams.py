@@ -54,7 +54,9 @@ __all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest
 NO_STREAM = 0
 ANY = -1
 EXISTS = -2
-"""The special expected versions, which require a stream to have no events, any number of events, or at least one event."""
+"""
+The special expected versions, which require a stream to have no events, any number of events, or at least one event.
+"""
 
 STRIDE = 32
 PAGE_EVENTS_MAX = 128  # per stream; each event costs two reads, of 0.2 ms if uncached
@@ -91,7 +93,9 @@ class StoredEvent(NamedTuple):
 
 
 def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, bytes]:
-    """Decode a stored event into the fields of a `StoredEvent`, as a plain tuple because that is much faster to build."""
+    """
+    Decode a stored event into the fields of a `StoredEvent`, as a plain tuple because that is much faster to build.
+    """
     position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(stored)
     stream = _EVENT.size + 8 * levels
     type = stream + stream_size
@@ -143,7 +147,9 @@ def _check_events(value: Any, limits: Limits) -> None:
 Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
 
 Changes: TypeAlias = dict[bytes, tuple[Sequence[EventFields], list[tuple[bytes, int, bytes]]]]
-"""The changes to each stream: its new events, and (append id, digest, last event's id) for each append that has an id."""
+"""
+The changes to each stream: its new events, and (append id, digest, last event's id) for each append that has an id.
+"""
 
 
 class Streams(Kind):
@@ -160,17 +166,7 @@ class Streams(Kind):
         gaps: The ranges of positions that restores have skipped.
     """
 
-    FIELDS = (
-        "first",
-        "next",
-        "keep_events",
-        "keep_ms",
-        "step_ms",
-        "last_hidden",
-        "next_slot",
-        "times",
-        "gaps",
-    )
+    FIELDS = ("first", "next", "keep_events", "keep_ms", "step_ms", "last_hidden", "next_slot", "times", "gaps")
     TABLES = ("streams", "deleted", "receipts", "slots")
 
     def __init__(self, context: Context) -> None:
@@ -193,7 +189,9 @@ class Streams(Kind):
         return with_gaps(self.gaps, self.next - 1)
 
     def skip_to(self, resumed: int) -> None:
-        """Skip event positions after a backup is restored, so that the next event's position is greater than `resumed`."""
+        """
+        Skip event positions after a backup is restored, so that the next event's position is greater than `resumed`.
+        """
         kept = with_gaps(self.gaps, self.next) - 1
         if resumed > kept:
             self.gaps.append([kept, resumed])
@@ -275,19 +273,29 @@ class Streams(Kind):
 
     @command(92, KeyRole.MEMBER, is_internal=True)
     def introduce(self) -> Reply:
-        """Do nothing. With the log in etcd, this precedes the first append, and stops members that would lose events."""
+        """
+        Do nothing.
+
+        With the log in etcd, this precedes the first append, and stops members that would lose events.
+        """
         return ()
 
     # --- in transactions ----------------------------------------------------------------------------------
 
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
-        """Return True if the stream's version matches `expected` and its last deleted version is `deleted` (0 for none)."""
+        """
+        Return True if the stream's version matches `expected` and its last deleted version is `deleted` (0 for none).
+        """
         return _is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
     def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
-        """Return True if the digest recorded for the append `id` equals `digest`. An unknown append has the digest 0."""
+        """
+        Return True if the digest recorded for the append `id` equals `digest`.
+
+        An unknown append has the digest 0.
+        """
         return self._receipt(stream, id)[0] == digest
 
     @write(8)
@@ -298,7 +306,11 @@ class Streams(Kind):
 
     @write(9)
     def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
-        """Record an append's id within a transaction, so that retries can be detected. `last` is the id of its last event."""
+        """
+        Record an append's id within a transaction, so that retries can be detected.
+
+        `last` is the id of its last event.
+        """
         changes.setdefault(stream, ((), []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
@@ -335,14 +347,7 @@ class Streams(Kind):
                 version += 1
                 kind = type.encode()
                 head = _EVENT.pack(
-                    position + skipped,
-                    version,
-                    date_ms,
-                    id,
-                    len(name),
-                    len(kind),
-                    len(metadata),
-                    len(trail) // 8,
+                    position + skipped, version, date_ms, id, len(name), len(kind), len(metadata), len(trail) // 8
                 )
                 stored.append(b"".join((head, trail, name, kind, metadata, data)))
                 levels = 1 if version % STRIDE else _levels(version)
@@ -397,7 +402,8 @@ class Streams(Kind):
                 return *head, stop < last, events[::-1]
             if not self._is_kept(rest):
                 raise RevisionCompacted(
-                    f"the events of {stream.decode(errors='replace')!r} before version {rest.version + 1} are no longer kept",
+                    f"the events of {stream.decode(errors='replace')!r} before version "
+                    f"{rest.version + 1} are no longer kept",
                     revision=after,
                     oldest=rest.version + 1,
                 )
@@ -485,13 +491,7 @@ class Streams(Kind):
 
     @query(92, KeyRole.READ_ONLY)
     def scan(
-        self,
-        after: Uint,
-        before: Uint,
-        is_backward: bool,
-        category: Name | None,
-        types: Sequence[Word],
-        count: Uint,
+        self, after: Uint, before: Uint, is_backward: bool, category: Name | None, types: Sequence[Word], count: Uint
     ) -> Reply:
         """
         Read one page of the events of all streams between two positions, forwards or backwards, filtered as in `feed`.
@@ -510,12 +510,7 @@ class Streams(Kind):
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
         if not is_backward:
             wanted = self._filter(position, events, category, types)
-            return (
-                self.context.index,
-                with_gaps(gaps, position + len(events) - 1),
-                with_gaps(gaps, stop),
-                wanted,
-            )
+            return (self.context.index, with_gaps(gaps, position + len(events) - 1), with_gaps(gaps, stop), wanted)
         while position + len(events) < stop:  # the page is full, or the file has ended
             position = max(position + len(events), stop - len(events))
             events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
@@ -527,13 +522,12 @@ class Streams(Kind):
         """
         Look up an earlier append by its id.
 
-        Reply with the append's digest and the version and position of its last event, or with three zeros if the id is unknown.
+        Reply with the append's digest and the version and position of its last event, or with three zeros if the id is
+        unknown.
         """
         return self._receipt(stream, id)
 
-    def _filter(
-        self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]
-    ) -> list[bytes]:
+    def _filter(self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]) -> list[bytes]:
         """Filter `events`, which start at `position`, by category and type, and remove those of deleted streams."""
         if category is not None or types:
             events = [event for event in events if _is_wanted(event, category, types)]
@@ -558,9 +552,7 @@ class Streams(Kind):
         if following < first and (after or is_whole):
             first = with_gaps(self.gaps, first)
             raise RevisionCompacted(
-                f"the events from position {after + 1} to {first - 1} are no longer kept",
-                revision=after,
-                oldest=first,
+                f"the events from position {after + 1} to {first - 1} are no longer kept", revision=after, oldest=first
             )
         return max(following, first)
 
@@ -576,7 +568,9 @@ class Streams(Kind):
         return place.version > 0 and place.position() >= self._oldest
 
     def _seek(self, place: _Place, version: int) -> _Place:
-        """Follow the stream's skip list back from `place` to `version`, stopping early if older events have been dropped."""
+        """
+        Follow the stream's skip list back from `place` to `version`, stopping early if older events have been dropped.
+        """
         while place.version > version:
             for level in reversed(range(len(place.trail) // 8)):
                 found = place.version - place.version % STRIDE**level
@@ -630,7 +624,8 @@ class Streams(Kind):
 
     def _end(self, stream: bytes) -> _Place:
         """
-        Return the version and skip list of a stream's last event. The skip list is empty if the stream is absent or deleted.
+        Return the version and skip list of a stream's last event. The skip list is empty if the stream is absent or
+        deleted.
         """
         record = self.streams.get(stream)
         if record is None:
@@ -649,7 +644,11 @@ class Streams(Kind):
         return _RECEIPT.unpack(self.receipts.get(id + stream) or bytes(_RECEIPT.size))
 
     def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
-        """Store an append's result so that retries can be detected. Only the newest `APPEND_IDS_MAX` results are kept."""
+        """
+        Store an append's result so that retries can be detected.
+
+        Only the newest `APPEND_IDS_MAX` results are kept.
+        """
         slot = self.next_slot.to_bytes(4)
         self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
         if oldest := self.slots.get(slot):
@@ -658,7 +657,11 @@ class Streams(Kind):
         self.receipts.put(key, receipt)
 
     def _note_time(self) -> None:
-        """Record the time at which the next event is appended, for age-based retention. This is sampled once per `step_ms`."""
+        """
+        Record the time at which the next event is appended, for age-based retention.
+
+        This is sampled once per `step_ms`.
+        """
         times, now_ms = self.times, self.context.now_ms
         if times and now_ms - next(reversed(times.values())) < self.step_ms:
             return
@@ -694,7 +697,8 @@ def check_digest(known: int, digest: int) -> None:
     """
     if known != digest:
         raise UsageError(
-            "other events were appended to this stream with the same id. Nothing was appended now: give each append its own id"
+            "other events were appended to this stream with the same id. Nothing was appended now: "
+            "give each append its own id"
         )
 
 
@@ -705,8 +709,8 @@ def _is_expected(version: int, expected: int) -> bool:
 def _check_version(version: int, expected: int) -> None:
     if not _is_expected(version, expected):
         raise VersionConflict(
-            f"the stream is at version {version}, and {_WORDS.get(expected, expected)} was expected. Nothing was changed: read "
-            "the new events, and decide again",
+            f"the stream is at version {version}, and {_WORDS.get(expected, expected)} was expected. Nothing was "
+            "changed: read the new events, and decide again",
             version=version,
         )
 

@@ -70,7 +70,9 @@ class Space:
 
 
 class _Leaves(Generic[V]):
-    """The base class of tables and views, which holds the leaves and the bounds between them, and implements reading."""
+    """
+    The base class of tables and views, which holds the leaves and the bounds between them, and implements reading.
+    """
 
     __slots__ = ("_index",)
 
@@ -81,7 +83,11 @@ class _Leaves(Generic[V]):
         self._index = bounds, leaves
 
     def get(self, key: bytes) -> V | None:
-        """Return the value of `key`, or None if it is absent. Other threads may call this while the table is changing."""
+        """
+        Return the value of `key`, or None if it is absent.
+
+        Other threads may call this while the table is changing.
+        """
         bounds, leaves = self._index
         return leaves[bisect_right(bounds, key)].get(key)
 
@@ -89,7 +95,11 @@ class _Leaves(Generic[V]):
         return self.get(key) is not None
 
     def items(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, V]]:
-        """Yield the items with start <= key < stop in key order. If the table may change during iteration, use a view."""
+        """
+        Yield the items with start <= key < stop in key order.
+
+        If the table may change during iteration, use a view.
+        """
         bounds, leaves = self._index
         last = len(bounds) if stop is None else bisect_left(bounds, stop)
         for leaf in leaves[bisect_right(bounds, start) : last + 1]:
@@ -203,10 +213,7 @@ class Table(_Leaves[V]):
     def _replace(self, first: int, end: int, new: list[dict[bytes, V]], new_bounds: list[bytes]) -> None:
         """Replace the leaves from `first` up to `end` with the `new` leaves, which are separated by `new_bounds`."""
         bounds, leaves = self._index
-        self._index = (
-            [*bounds[:first], *new_bounds, *bounds[end - 1 :]],
-            [*leaves[:first], *new, *leaves[end:]],
-        )
+        self._index = ([*bounds[:first], *new_bounds, *bounds[end - 1 :]], [*leaves[:first], *new, *leaves[end:]])
         if self.views:
             self._owned.update(map(id, new))
 
@@ -297,7 +304,11 @@ class TableView(_Leaves[Any]):
             yield chunk
 
     def to_table(self) -> BytesTable:
-        """Return a modifiable copy-on-write table with this view's items. The view must stay open while the table is used."""
+        """
+        Return a modifiable copy-on-write table with this view's items.
+
+        The view must stay open while the table is used.
+        """
         bounds, leaves = self._index
         table = BytesTable(Space(self._table._space.reclaimer))
         table._index = bounds, leaves.copy()
@@ -306,7 +317,11 @@ class TableView(_Leaves[Any]):
         return table
 
     def close(self) -> None:
-        """Close the view, leaving it empty, and queue its memory to be freed. It is safe to call this more than once."""
+        """
+        Close the view, leaving it empty, and queue its memory to be freed.
+
+        It is safe to call this more than once.
+        """
         table = self._table
         if self in table.views:
             table.views = tuple([view for view in table.views if view is not self])

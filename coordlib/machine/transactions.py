@@ -66,7 +66,9 @@ HEURISTICS_MAX = 1000
 """The number of recent heuristic outcomes to keep. Log replay depends on this value, so it must never change."""
 
 LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
-"""The furthest that `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits."""
+"""
+The furthest that `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits.
+"""
 
 _DROPPED_MAX = 8  # records of each kind dropped per command, which is more than a command can add
 _ROWS_MAX = 1000
@@ -398,9 +400,7 @@ class Transactions(Kind):
         return (self.context.is_alive(session),)
 
     @query(65, KeyRole.READ_ONLY)
-    def listing(
-        self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False
-    ) -> Reply:
+    def listing(self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False) -> Reply:
         """
         List recorded transactions in gtid order. A page may contain fewer than `limit` rows.
 
@@ -432,8 +432,7 @@ class Transactions(Kind):
         limit = max(1, min(limit, _ROWS_MAX))
         keys = sorted([key for key in self._noted if after is None or key > after[0] + after[1]])
         rows = [
-            (key[:GTID_BYTES], key[GTID_BYTES:], *decode(self.heuristics.get(key) or b"")[:3])
-            for key in keys[:limit]
+            (key[:GTID_BYTES], key[GTID_BYTES:], *decode(self.heuristics.get(key) or b"")[:3]) for key in keys[:limit]
         ]
         return rows, len(keys) > limit
 
@@ -547,8 +546,8 @@ class Transactions(Kind):
             # Its record would have to be kept until its mint time, so the number and age of such records would be
             # unbounded.
             raise ConditionFailed(
-                f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is decided "
-                "yet. Gtids must be minted with the time of this cluster",
+                f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is "
+                "decided yet. Gtids must be minted with the time of this cluster",
                 gtid=gtid,
                 now_ms=now_ms,
             )

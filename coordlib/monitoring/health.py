@@ -34,7 +34,11 @@ CLOCK_SPREAD_MS_MAX: Final = 2000  # NTP keeps clocks far closer
 FREE_BYTES_MIN: Final = 256 << 20  # for new log segments, in addition to the space for snapshots
 LATE_MS_MAX: Final = 300  # the shortest election timeout, by default
 IN_DOUBT_MS_MAX: Final = 60_000
-"""The age at which an unfinished transaction is reported. Recovery takes less than this if all processes are running."""
+"""
+The age at which an unfinished transaction is reported.
+
+Recovery takes less than this if all processes are running.
+"""
 
 _BAD_INPUT: Final = {
     "auth-failed": "messages that failed authentication",
@@ -61,7 +65,11 @@ class Survey:
 
     @property
     def newest(self) -> Status:
-        """The status of the member that has applied the most entries, preferring the leader. Empty if no member responded."""
+        """
+        The status of the member that has applied the most entries, preferring the leader.
+
+        Empty if no member responded.
+        """
         return max(
             self.statuses.values(),
             key=lambda status: (status.get("applied_index", 0), status.get("role") == "leader"),
@@ -131,9 +139,7 @@ class Survey:
         This is empty if the leader did not respond. The rates of shard 0 cover the transactions of all shards.
         """
         found = self.statuses.get(self.leader, {}).get("transactions", {})
-        return {
-            name: found[key] / 60 for name in ("commits", "aborts") if (key := f"{name}_per_minute") in found
-        }
+        return {name: found[key] / 60 for name in ("commits", "aborts") if (key := f"{name}_per_minute") in found}
 
     def role(self, name: str) -> str:
         if name not in self.statuses:
@@ -164,7 +170,11 @@ class Survey:
         return list(dict.fromkeys([*texts, *self._clock_problems(), *self._state_problems()]))
 
     def incidents(self) -> Iterator[str]:
-        """Yield messages about bad input, repairs and stalls since each member started. Their causes may no longer exist."""
+        """
+        Yield messages about bad input, repairs and stalls since each member started.
+
+        Their causes may no longer exist.
+        """
         for name, status in sorted(self.statuses.items()):
             for code, count in sorted({**status.get("counters", {}), **status.get("wire", {})}.items()):
                 if count and code in _BAD_INPUT:
@@ -202,9 +212,7 @@ class Survey:
         free_bytes = status.get("disk", {}).get("free_bytes")
         if status.get("events", {}).get("room_bytes") == 0:
             yield f"its disk has no room for events, so appends are refused: {DISK_REMEDY}"
-        if free_bytes is not None and (
-            text := disk_problem(free_bytes, status.get("state", {}).get("state_bytes", 0))
-        ):
+        if free_bytes is not None and (text := disk_problem(free_bytes, status.get("state", {}).get("state_bytes", 0))):
             yield text
 
     def _clock_problems(self) -> Iterator[str]:
@@ -234,10 +242,7 @@ def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:
     for index, texts in enumerate(shards):
         for text in dict.fromkeys(texts):
             found.setdefault(text, []).append(str(index))
-    return [
-        text if len(where) == len(shards) else f"shard {', '.join(where)}: {text}"
-        for text, where in found.items()
-    ]
+    return [text if len(where) == len(shards) else f"shard {', '.join(where)}: {text}" for text, where in found.items()]
 
 
 def headline_of(surveys: Sequence[Survey]) -> str:
@@ -273,8 +278,7 @@ def disk_problem(free_bytes: int, state_bytes: int = 0) -> str:
     if free_bytes >= FREE_BYTES_MIN + 2 * state_bytes:
         return ""
     return (
-        f"only {format_size(free_bytes)} of the disk is free. A member stops when its disk is full, so free "
-        "some space"
+        f"only {format_size(free_bytes)} of the disk is free. A member stops when its disk is full, so free some space"
     )
 
 

@@ -1,4 +1,8 @@
-"""Prometheus metrics. Operations are measured as they run, and all other values are read from the status on each scrape."""
+"""
+Prometheus metrics.
+
+Operations are measured as they run, and all other values are read from the status on each scrape.
+"""
 
 from __future__ import annotations
 
@@ -24,23 +28,7 @@ from coordlib.operations.request import OpGen
 __all__ = ["Metrics"]
 
 # These range from a lease read to a long wait for a lock.
-BUCKETS_SECONDS: Final = (
-    0.00025,
-    0.0005,
-    0.001,
-    0.0025,
-    0.005,
-    0.01,
-    0.025,
-    0.05,
-    0.1,
-    0.25,
-    0.5,
-    1,
-    2.5,
-    10,
-    60,
-)
+BUCKETS_SECONDS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60)
 
 # Each row has the metric's name, its path in the status, and its help text. Names that end in "_total" are counters. If
 # a name contains "_seconds", the status holds the value in milliseconds.
@@ -89,9 +77,7 @@ class Metrics(Collector):
         self._stats = stats
         self._directory = os.environ.get("PROMETHEUS_MULTIPROC_DIR")
         if self._directory is not None and not os.access(f"{self._directory}/.", os.W_OK):
-            raise ConfigError(
-                f"PROMETHEUS_MULTIPROC_DIR={self._directory} is not a writable directory: create it"
-            )
+            raise ConfigError(f"PROMETHEUS_MULTIPROC_DIR={self._directory} is not a writable directory: create it")
         self._durations = Histogram(
             "coordlib_operation_duration_seconds",
             "Duration of operations, as their callers see it.",
@@ -99,9 +85,7 @@ class Metrics(Collector):
             buckets=BUCKETS_SECONDS,
             registry=None,
         )
-        self._errors = Counter(
-            "coordlib_operation_errors", "Failed operations.", ["operation", "code"], registry=None
-        )
+        self._errors = Counter("coordlib_operation_errors", "Failed operations.", ["operation", "code"], registry=None)
         self._durations_of = cache(self._durations.labels)
 
     def __call__(self, operation: OpGen[Any]) -> Callable[[BaseException | None], None]:
@@ -115,7 +99,9 @@ class Metrics(Collector):
         return end
 
     def describe(self) -> list[Metric]:
-        """Return an empty list, so that registering the collector does not call `collect` and thereby start the node."""
+        """
+        Return an empty list, so that registering the collector does not call `collect` and thereby start the node.
+        """
         return []
 
     def collect(self) -> Iterator[Metric]:
@@ -124,9 +110,7 @@ class Metrics(Collector):
         except CoordError:
             status = {}
         # Values for the cluster object as a whole are reported with its first shard.
-        yield from (
-            _shard_metrics([status, *status["shards"][1:]]) if "shards" in status else _node_metrics(status)
-        )
+        yield from (_shard_metrics([status, *status["shards"][1:]]) if "shards" in status else _node_metrics(status))
         stuck = GaugeMetricFamily(
             "coordlib_consumer_stuck",
             "1 while a projection or a consumer group is stuck in this process.",
@@ -140,9 +124,7 @@ class Metrics(Collector):
             yield from self._errors.collect()
         else:
             workers: Collector = MultiProcessCollector(None, self._directory)  # type: ignore[no-untyped-call]
-            yield from (
-                metric for metric in workers.collect() if metric.name.startswith("coordlib_operation_")
-            )
+            yield from (metric for metric in workers.collect() if metric.name.startswith("coordlib_operation_"))
 
 
 def _node_metrics(status: Status) -> Iterator[Metric]:
@@ -178,18 +160,14 @@ def _numbers(status: Status) -> Iterator[Metric]:
 
 def _log(status: Status) -> Iterator[Metric]:
     if not status.get("is_client"):
-        kind = GaugeMetricFamily(
-            "coordlib_log_info", "Where the log is stored: raft or etcd.", labels=["log"]
-        )
+        kind = GaugeMetricFamily("coordlib_log_info", "Where the log is stored: raft or etcd.", labels=["log"])
         kind.add_metric([status.get("log", "raft")], 1)
         yield kind
     if "etcd" in status:
         up = GaugeMetricFamily(
             "coordlib_etcd_healthy", "1 if this server responds and has no alarm.", labels=["server"]
         )
-        size = GaugeMetricFamily(
-            "coordlib_etcd_size_bytes", "Size of this server's database.", labels=["server"]
-        )
+        size = GaugeMetricFamily("coordlib_etcd_size_bytes", "Size of this server's database.", labels=["server"])
         for name, server in status["etcd"]["servers"].items():
             up.add_metric([name], not (server.get("problem") or server.get("alarms")))
             if "size_bytes" in server:
@@ -198,18 +176,14 @@ def _log(status: Status) -> Iterator[Metric]:
 
 
 def _families(status: Status) -> Iterator[Metric]:
-    up = GaugeMetricFamily(
-        "coordlib_member_up", "1 if this node can reach the given member.", labels=["member"]
-    )
+    up = GaugeMetricFamily("coordlib_member_up", "1 if this node can reach the given member.", labels=["member"])
     for name, entry in status.get("members", {}).items():
         up.add_metric([name], entry["is_up"])
     objects = GaugeMetricFamily("coordlib_objects", "Objects in the replicated state.", labels=["kind"])
     for name, count in status.get("state", {}).items():
         if not _NO_OBJECTS.search(name):
             objects.add_metric([name], count)
-    wire = CounterMetricFamily(
-        "coordlib_wire_events", "Frames, lost connections and bad input.", labels=["event"]
-    )
+    wire = CounterMetricFamily("coordlib_wire_events", "Frames, lost connections and bad input.", labels=["event"])
     for name, count in status.get("wire", {}).items():
         wire.add_metric([name], count)
     used = GaugeMetricFamily("coordlib_quota_used", "How much of this limit is used.", labels=["limit"])

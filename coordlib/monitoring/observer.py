@@ -66,9 +66,7 @@ class MonitoringClient:
         settings, count = self._settings, self.driver.shard_count
         with self._lock:
             if settings.group is None and not self._others and self.driver.is_running:
-                self._others = [
-                    MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)
-                ]
+                self._others = [MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)]
         return [self, *self._others]
 
     def surveys(self) -> list[Survey]:

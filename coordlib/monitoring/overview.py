@@ -1,7 +1,8 @@
 """
 The content of the status page and of `coordlib status --watch`, formatted for display.
 
-Both render whatever tables they are given. To show a new kind of state, add a method to `_Tables` and list it in `_Tables.all`.
+Both render whatever tables they are given. To show a new kind of state, add a method to `_Tables` and list it in
+`_Tables.all`.
 """
 
 from __future__ import annotations
@@ -158,12 +159,7 @@ def _member(surveys: Sequence[Survey], name: str, endpoint: str) -> MemberOvervi
 
 def _etcd(survey: Survey) -> OverviewTable:
     rows = [
-        (
-            name,
-            "leader" if server["is_leader"] else "follower",
-            server["version"],
-            format_size(server["size_bytes"]),
-        )
+        (name, "leader" if server["is_leader"] else "follower", server["version"], format_size(server["size_bytes"]))
         if "version" in server
         else (name, server.get("problem", "-"), "-", "-")
         for name, server in survey.etcd.get("servers", {}).items()
@@ -221,7 +217,11 @@ def _owners(first: list[str], count: int) -> str:
 
 
 class _Tables:
-    """A builder for the overview tables of one shard. The number of queries and the size of their replies are bounded."""
+    """
+    A builder for the overview tables of one shard.
+
+    The number of queries and the size of their replies are bounded.
+    """
 
     def __init__(self, observer: MonitoringClient, prefix: bytes, *, may_be_stale: bool) -> None:
         self._observer = observer
@@ -245,7 +245,8 @@ class _Tables:
     def _named(self, listing: Any) -> tuple[list[Any], bool]:
         """Return the first rows of `listing` whose names start with the prefix, and whether there are more."""
         prefix = self._prefix.rstrip(b"\0")
-        # A listing starts after a given name. No name sorts between this one and the prefix, because UTF-8 has no byte 255.
+        # A listing starts after a given name. No name sorts between this one and the prefix, because UTF-8 has no byte
+        # 255.
         after = prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
         rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
@@ -276,19 +277,14 @@ class _Tables:
     def _maps(self) -> OverviewTable:
         maps, has_more = self._named(Maps.listing)
         rows = [
-            (_text(name), f"{keys:,}", format_size(size), f"{revision:,}")
-            for name, keys, size, revision, *_ in maps
+            (_text(name), f"{keys:,}", format_size(size), f"{revision:,}") for name, keys, size, revision, *_ in maps
         ]
-        return OverviewTable(
-            "Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "There are no maps.", has_more
-        )
+        return OverviewTable("Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "There are no maps.", has_more)
 
     def _streams(self) -> OverviewTable:
         streams, has_more = self._named(Streams.listing)
         rows = [(_text(name), f"{version:,}", f"{position:,}") for name, version, position, *_ in streams]
-        return OverviewTable(
-            "Streams", ("Name", ">Version", ">Position"), rows, "There are no streams.", has_more
-        )
+        return OverviewTable("Streams", ("Name", ">Version", ">Position"), rows, "There are no streams.", has_more)
 
     def _events(self) -> OverviewTable:
         *_, stored = self._ask(Streams.scan.encode(0, UINT_MAX, True, None, (), RECENT_MAX))
@@ -338,9 +334,7 @@ class _Tables:
                     counts[name] += kind != "barrier" or item not in ("/passed", "/broken")
             for place, (name, count) in enumerate(counts.items(), start=1):
                 if name.encode().startswith(self._prefix):
-                    rows.append(
-                        (name, kind, f"{count:,}{'+' if is_cut and place == len(counts) else ''} {meaning}")
-                    )
+                    rows.append((name, kind, f"{count:,}{'+' if is_cut and place == len(counts) else ''} {meaning}"))
             has_more |= is_cut or len(rows) > ROWS_MAX
         return OverviewTable(
             "Groups, barriers and latches", ("Name", "Kind", ">State"), rows[:ROWS_MAX], has_more=has_more

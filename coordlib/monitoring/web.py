@@ -61,12 +61,7 @@ _HEADERS: Final = {
 
 
 def make_application(
-    node: MonitoredNode,
-    stats: Callable[[], Status],
-    metrics: Collector,
-    *,
-    token: str | None,
-    read_only: bool,
+    node: MonitoredNode, stats: Callable[[], Status], metrics: Collector, *, token: str | None, read_only: bool
 ) -> Starlette:
     """Build the ASGI application that serves the probes, the metrics and the status page. See `Cluster.asgi`."""
     if node.observer_settings is None or node.observer_settings.transport == "simulated":
@@ -74,13 +69,10 @@ def make_application(
     if token is None:
         token = os.environ.get("COORDLIB_HTTP_TOKEN", "").strip() or None
     if token is not None and not (isinstance(token, str) and re.fullmatch("[!-~]{16,}", token)):
-        raise ConfigError(
-            "the HTTP token needs 16 or more ASCII characters, and no space: try `openssl rand -hex 16`"
-        )
+        raise ConfigError("the HTTP token needs 16 or more ASCII characters, and no space: try `openssl rand -hex 16`")
     if token in [secret.strip() for secret in node.observer_settings.secrets]:
         raise ConfigError(
-            "the HTTP token is the cluster's secret, which must never be sent to a browser: use a "
-            "different token"
+            "the HTTP token is the cluster's secret, which must never be sent to a browser: use a different token"
         )
     site = _Site(node, stats, metrics, token, read_only)
     return Starlette(
@@ -130,12 +122,7 @@ def _observer(node: MonitoredNode) -> MonitoringClient:
 
 class _Site:
     def __init__(
-        self,
-        node: MonitoredNode,
-        stats: Callable[[], Status],
-        metrics: Collector,
-        token: str | None,
-        read_only: bool,
+        self, node: MonitoredNode, stats: Callable[[], Status], metrics: Collector, token: str | None, read_only: bool
     ) -> None:
         self._node = node
         self._stats = stats
@@ -154,9 +141,7 @@ class _Site:
             status = {}
         shards = status.get("shards", [status])
         if not all("node" in shard for shard in shards):
-            return _text(
-                503, "the member does not answer" if "client" in status else "the node does not answer"
-            )
+            return _text(503, "the member does not answer" if "client" in status else "the node does not answer")
         if not all(shard.get("leader") for shard in shards) or not self._node.is_ready():
             return _text(503, "no contact with a leader")
         is_current = all(shard.get("is_current", True) for shard in shards)
@@ -168,14 +153,10 @@ class _Site:
 
         async def endpoint(request: Request) -> Response:
             if self._token is None:
-                return _text(
-                    403, "Only the probes work without a token. Set COORDLIB_HTTP_TOKEN on the server."
-                )
+                return _text(403, "Only the probes work without a token. Set COORDLIB_HTTP_TOKEN on the server.")
             scheme, _, given = request.headers.get("Authorization", "").partition(" ")
             if scheme.lower() != "bearer" or not hmac.compare_digest(given.encode(), self._token.encode()):
-                refusal = _text(
-                    401, "The token is missing or wrong. Send the header `Authorization: Bearer TOKEN`."
-                )
+                refusal = _text(401, "The token is missing or wrong. Send the header `Authorization: Bearer TOKEN`.")
                 refusal.headers["WWW-Authenticate"] = "Bearer"
                 return refusal
             try:
@@ -197,9 +178,7 @@ class _Site:
 
     def break_lock(self, request: Request) -> Response:
         if self._read_only:
-            return _text(
-                403, "This page is read-only. Start it with read_only=False, or with --http-writable."
-            )
+            return _text(403, "This page is read-only. Start it with read_only=False, or with --http-writable.")
         name, token = request.query_params.get("name", ""), request.query_params.get("token", "")
         if not name or not re.fullmatch("[0-9]{1,19}", token):
             return _text(400, "Give the lock's name and its holder's fencing token: ?name=...&token=...")
@@ -209,9 +188,7 @@ class _Site:
                 break
         else:
             return _text(409, "This holder no longer has the lock. Nothing was changed.")
-        log.warning(
-            "lock %r (token %s) was broken from the status page", name, token, extra={"event": "lock.broken"}
-        )
+        log.warning("lock %r (token %s) was broken from the status page", name, token, extra={"event": "lock.broken"})
         return _text(200, "ok")
 
 

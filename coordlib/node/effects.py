@@ -100,14 +100,7 @@ class CompactLog(NamedTuple):
 
 
 DiskEffect: TypeAlias = (
-    BeginSnapshot
-    | WriteSnapshot
-    | FinishSnapshot
-    | AbortSnapshot
-    | SendChunk
-    | SendEvents
-    | EndTransfer
-    | CompactLog
+    BeginSnapshot | WriteSnapshot | FinishSnapshot | AbortSnapshot | SendChunk | SendEvents | EndTransfer | CompactLog
 )
 
 
@@ -148,7 +141,8 @@ class SaveStates(NamedTuple):
     """
     An instruction to store changes to eventual maps atomically in the background, and then call `gossip.saved()`.
 
-    `notes` records how far this member has read the other members' changes. It must never be ahead of the stored states.
+    `notes` records how far this member has read the other members' changes. It must never be ahead of the stored
+    states.
     """
 
     states: list[tuple[bytes, bytes, int, bytes]]  # map, key, number, state

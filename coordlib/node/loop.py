@@ -32,13 +32,7 @@ from coordlib.sharding import place_of
 from coordlib.system import fork, monotonic_ms
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, load_cryptography
-from coordlib.wire.transport import (
-    FrameTransport,
-    TransportEvent,
-    TransportKeys,
-    TransportSettings,
-    find_transport,
-)
+from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKeys, TransportSettings, find_transport
 
 __all__ = ["BaseDriver", "Flag", "Kernel", "monotonic_ms", "wall_ms"]
 
@@ -86,7 +80,9 @@ log.addFilter(escape_record)
 
 
 class _NodeThread(threading.Thread):
-    """A thread whose log records are handled on another thread, so that a hanging log file cannot delay session timers."""
+    """
+    A thread whose log records are handled on another thread, so that a hanging log file cannot delay session timers.
+    """
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
         super().__init__(target=target, name=name, daemon=True)
@@ -234,7 +230,11 @@ class BaseDriver(Generic[K]):
     # -- life ----------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Start the node thread without waiting for it. The node keeps trying to reach the cluster until it is stopped."""
+        """
+        Start the node thread without waiting for it.
+
+        The node keeps trying to reach the cluster until it is stopped.
+        """
         thread = self._thread = _NodeThread(self._main, f"coordlib-{self.name}")
         fork.register(self)
         thread.start()  # not `self._thread`: a signal handler may have replaced it, see `_wake_or_begin`
@@ -408,9 +408,7 @@ class BaseDriver(Generic[K]):
         """Create the `Links` object that manages this node's connections. Clients leave `disk_id` empty."""
         assert self._transport is not None
         identity = ChannelIdentity(cluster, self.name, _random_id(), bool(disk_id), disk_id)
-        return Links(
-            self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock
-        )
+        return Links(self._transport, self._keys, identity, kernel, random_bytes=os.urandom, wall_clock=self.wall_clock)
 
     def _close(self) -> None:
         """Close all resources, even if closing one of them raises an error."""
@@ -534,7 +532,11 @@ class BaseDriver(Generic[K]):
 
     @property
     def label(self) -> str:
-        """The prefix of this node's log lines. It includes the shard, because each shard has its own terms and leaders."""
+        """
+        The prefix of this node's log lines.
+
+        It includes the shard, because each shard has its own terms and leaders.
+        """
         return self.name + self._shard_text
 
     def _log(self, events: list[LogEvent]) -> None:

@@ -65,9 +65,7 @@ class Membership:
         The two may differ, and either may be right. The settings may predate a replacement, but they may also reflect a
         proxy or a move.
         """
-        places = [
-            place for place in dict.fromkeys((self.configured.get(record.name), record.endpoint)) if place
-        ]
+        places = [place for place in dict.fromkeys((self.configured.get(record.name), record.endpoint)) if place]
         return places or [self._hints.get(record.name, "")]
 
     @property
@@ -84,9 +82,7 @@ class Membership:
     def member_list(self) -> MemberList:
         """The membership as a `MemberList`, for sending to other members and storing in the identity file."""
         endpoints = tuple(item for item in self.endpoints.items() if item[1])
-        return MemberList(
-            self.cluster_uuid, self.founders, self.version, tuple(self.records.values()), endpoints
-        )
+        return MemberList(self.cluster_uuid, self.founders, self.version, tuple(self.records.values()), endpoints)
 
     def admits(self, name: str, disk_id: bytes) -> bool:
         """

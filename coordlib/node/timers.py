@@ -66,7 +66,11 @@ class TimerScheduler:
             del self._callbacks[timer]
 
     def run(self, now: int) -> None:
-        """Fire the timers that are due, in the order in which they were added. Each timer fires at most once per call."""
+        """
+        Fire the timers that are due, in the order in which they were added.
+
+        Each timer fires at most once per call.
+        """
         for timer, callback in self._callbacks.items():
             if timer.at <= now:
                 timer.at = NEVER

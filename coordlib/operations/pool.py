@@ -31,7 +31,11 @@ def join(thread: threading.Thread, timeout_seconds: float) -> None:
 
 
 def start_thread(function: Callable[[], T], name: str) -> Future[T]:
-    """Call `function` in a new daemon thread with a copy of the current context. The returned future cannot be cancelled."""
+    """
+    Call `function` in a new daemon thread with a copy of the current context.
+
+    The returned future cannot be cancelled.
+    """
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
@@ -157,7 +161,11 @@ class WorkerPool:
                 return work
 
     def _retire(self) -> bool:
-        """Try to remove the current idle thread from the pool. Return False if it may be needed for newly submitted work."""
+        """
+        Try to remove the current idle thread from the pool.
+
+        Return False if it may be needed for newly submitted work.
+        """
         if not self._lock.acquire(blocking=False):
             return False
         try:

@@ -91,7 +91,11 @@ class GrantListener(Protocol):
         """React to a state change of the session that holds the lock."""
 
     def broken(self) -> None:
-        """Handle the lock being forcibly broken, by marking it as lost and releasing it. May be called more than once."""
+        """
+        Handle the lock being forcibly broken, by marking it as lost and releasing it.
+
+        May be called more than once.
+        """
 
 
 class SessionView:
@@ -140,7 +144,9 @@ class AllShards(NamedTuple):
 
 
 Destination: TypeAlias = int | AllShards | None
-"""The target of a request in a sharded cluster: a shard index, all shards, or None for the requesting object's own shard."""
+"""
+The target of a request in a sharded cluster: a shard index, all shards, or None for the requesting object's own shard.
+"""
 
 
 class Request:
@@ -226,13 +232,11 @@ class Request:
         """
         if self.kind in (RequestKind.COMMAND, RequestKind.FLUSH):
             return CommitTimeout(
-                "the node did not answer in time: the request may have taken effect",
-                request_id=self.request_id,
+                "the node did not answer in time: the request may have taken effect", request_id=self.request_id
             )
         if self.kind == RequestKind.CALL:
             return CallTimeout(
-                "the node did not answer in time: the call may have been delivered",
-                request_id=self.request_id,
+                "the node did not answer in time: the call may have been delivered", request_id=self.request_id
             )
         return NoQuorum("the node did not answer in time; nothing was changed")
 
@@ -263,9 +267,7 @@ class Expiry(Withdrawal):
 
     __slots__ = ("hold_until",)
 
-    def __init__(
-        self, command: Request, undo: Callable[[int], bytes], hold_until: Callable[[int], int]
-    ) -> None:
+    def __init__(self, command: Request, undo: Callable[[int], bytes], hold_until: Callable[[int], int]) -> None:
         super().__init__(command, undo)
         self.hold_until = hold_until
 
@@ -292,7 +294,9 @@ class OrderedQuery(Request):
 
 
 class QueuedCall(Request):
-    """A call that may wait behind other calls to the same service, because its caller holds nothing that they could need."""
+    """
+    A call that may wait behind other calls to the same service, because its caller holds nothing that they could need.
+    """
 
     __slots__ = ("service",)
 
@@ -361,10 +365,7 @@ class Do:
     __slots__ = ("arun", "run", "stages")
 
     def __init__(
-        self,
-        run: Callable[[], Any],
-        arun: Callable[[], Awaitable[Any]] | None = None,
-        stages: Stages | None = None,
+        self, run: Callable[[], Any], arun: Callable[[], Awaitable[Any]] | None = None, stages: Stages | None = None
     ) -> None:
         self.run = run
         self.arun = arun
@@ -417,7 +418,11 @@ the callback may raise.
 
 
 def wake_all(requests: Iterable[Request]) -> None:
-    """Wake the callers of completed requests. Each event loop is woken only once, however many of its tasks are waiting."""
+    """
+    Wake the callers of completed requests.
+
+    Each event loop is woken only once, however many of its tasks are waiting.
+    """
     by_loop: dict[AbstractEventLoop, list[Callable[[], object]]] = {}
     for request in requests:
         wake = request.wake
@@ -521,9 +526,7 @@ def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> byt
 
 def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
     outcomes: dict[int, StepResult] = {}
-    requests = {
-        place: (step, _submit(driver, step)) for place, step in enumerate(steps) if isinstance(step, Request)
-    }
+    requests = {place: (step, _submit(driver, step)) for place, step in enumerate(steps) if isinstance(step, Request)}
     own = {place: step.stages or step.run for place, step in enumerate(steps) if isinstance(step, Do)}
     if own:
         for place, (value, failure) in do_all(own).items():

@@ -58,9 +58,7 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
             resume, result = operation.throw, error
 
 
-def wait_in_loop(
-    coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None
-) -> T:
+def wait_in_loop(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None) -> T:
     """
     Run a coroutine in another thread's event loop, with the calling thread's context, and return its result.
 
@@ -216,5 +214,6 @@ def _begin(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
         return _ask(driver, step)
     if step.arun is not None:
         return step.arun()
-    # The loop's executor has few threads, and all of them may be waiting for a row or a connection that this step would free.
+    # The loop's executor has few threads, and all of them may be waiting for a row or a connection that this step would
+    # free.
     return asyncio.wrap_future(start_thread(step.run, "coordlib-io"))

@@ -33,20 +33,21 @@ The caller owns the clock, the randomness, the disk, the network and the replica
 
 The caller MUST:
 
-1. Make each Ready durable before calling `persisted`. Write `hard_state`, `entries` and the reset of the log after `snapshot`
-   either atomically or in that order. Call `persisted` for every Ready, in order. Several may be outstanding, so that the disk
-   can be written on a separate thread.
-2. Send the messages that `persisted` returns only after that call. Messages may be lost, duplicated or reordered in transit,
-   but they must not be altered, and `step` must be given their true sender.
+1. Make each Ready durable before calling `persisted`. Write `hard_state`, `entries` and the reset of the log after
+   `snapshot` either atomically or in that order. Call `persisted` for every Ready, in order. Several may be
+   outstanding, so that the disk can be written on a separate thread.
+2. Send the messages that `persisted` returns only after that call. Messages may be lost, duplicated or reordered in
+   transit, but they must not be altered, and `step` must be given their true sender.
 3. Stop permanently if a write fails. No promise depends on that write yet.
 4. Restore the state machine to `snapshot` before applying `committed` from the same or a later Ready.
 5. Step all waiting messages before calling `tick`, and read the clock only after that.
-6. Answer a read in `reads` only once the state machine has applied its read index. Reads in `failed_reads` were not performed.
-7. Call `report_snapshot` when each transfer requested by `snapshots_wanted` has finished or failed. Step an InstallSnapshot
-   only once its file is complete and durable on this node.
+6. Answer a read in `reads` only once the state machine has applied its read index. Reads in `failed_reads` were not
+   performed.
+7. Call `report_snapshot` when each transfer requested by `snapshots_wanted` has finished or failed. Step an
+   InstallSnapshot only once its file is complete and durable on this node.
 8. Provide `random_ticks` from a source that differs between members.
-9. Call `report_reachable` when a follower has restarted, and step no messages from its previous run after that. The follower
-   may have lost entries that it had acknowledged, and commits nothing until it has been probed.
+9. Call `report_reachable` when a follower has restarted, and step no messages from its previous run after that. The
+   follower may have lost entries that it had acknowledged, and commits nothing until it has been probed.
 
 docs/internals/divergence.md explains where this implementation differs from the paper, and why that is safe.
 

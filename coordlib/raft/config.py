@@ -1,4 +1,8 @@
-"""The settings of a Raft node: ticks, sizes and counts. The caller defines the length of a tick (1 ms in production)."""
+"""
+The settings of a Raft node: ticks, sizes and counts.
+
+The caller defines the length of a tick (1 ms in production).
+"""
 
 from __future__ import annotations
 

@@ -37,9 +37,7 @@ class ElectionState:
     While the node is the leader, only `silent_until` is relevant.
     """
 
-    def __init__(
-        self, config: RaftConfig, random_ticks: Callable[[int, int], int], now: int, is_alone: bool
-    ) -> None:
+    def __init__(self, config: RaftConfig, random_ticks: Callable[[int, int], int], now: int, is_alone: bool) -> None:
         self._random_ticks = random_ticks
         self._silence_ticks = config.election_ticks_min
         self._timeout_max = config.election_ticks_max
@@ -57,7 +55,9 @@ class ElectionState:
         self.deferred: dict[str, RequestVote] = {}  # by candidate; answered at the next tick
 
     def restart(self, *supporters: str) -> None:
-        """Reset the votes to those of `supporters`, and choose a random election timeout that starts at the next tick."""
+        """
+        Reset the votes to those of `supporters`, and choose a random election timeout that starts at the next tick.
+        """
         self.votes = dict.fromkeys(supporters, True)
         self._timeout = self._random_ticks(self._silence_ticks, self._timeout_max)
         self.is_timer_due = True
@@ -70,14 +70,16 @@ class ElectionState:
         """
         Record a message from `leader`.
 
-        This restarts both the election timeout and the period during which this node refuses to vote for other candidates.
+        This restarts both the election timeout and the period during which this node refuses to vote for other
+        candidates.
         """
         self.is_leader_heard = self.is_timer_due = True
         self._heard_from = leader
 
     def is_silent_towards(self, candidate: str, now: int) -> bool:
         """
-        Return True if this node must not vote for `candidate`, because it recently started or heard from another leader.
+        Return True if this node must not vote for `candidate`, because it recently started or heard from another
+        leader.
 
         `now` is the time of the last tick, so the result may remain True until the next tick.
         """
@@ -90,6 +92,8 @@ class ElectionState:
         self._heard_from = ""
 
     def begin_silence(self, now: int) -> None:
-        """Refuse to vote for other candidates for the next `election_ticks_min`, because a leader has just made contact."""
+        """
+        Refuse to vote for other candidates for the next `election_ticks_min`, because a leader has just made contact.
+        """
         self.is_leader_heard = False
         self.silent_until = now + self._silence_ticks

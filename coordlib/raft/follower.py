@@ -35,9 +35,7 @@ class FollowerState:
         after_write: The list to which replies are added. They are sent once all state changes so far are durable.
     """
 
-    def __init__(
-        self, log: RaftLog, counters: Counter[str], after_write: list[tuple[str, RaftMessage]]
-    ) -> None:
+    def __init__(self, log: RaftLog, counters: Counter[str], after_write: list[tuple[str, RaftMessage]]) -> None:
         self._log = log
         self._counters = counters
         self._after_write = after_write
@@ -48,7 +46,9 @@ class FollowerState:
         self._verified_term = 0
 
     def can_append(self, message: AppendEntries) -> bool:
-        """Return True if `message` is well formed, meaning that its entries are consecutive and this node can decode them."""
+        """
+        Return True if `message` is well formed, meaning that its entries are consecutive and this node can decode them.
+        """
         term, index, entry_term, commit, round_number, entries = message
         if index < 0 or not 0 <= entry_term <= term or commit < 0 or round_number < 0:
             return False
@@ -121,9 +121,7 @@ class FollowerState:
             ):
                 after_write.pop()  # one reply covers several messages in the same round
                 round_number = max(round_number, last.round)
-        reply = AppendReply(
-            term, round_number, True, prev_index, index, index_term, log.last_index, self.wants_commits
-        )
+        reply = AppendReply(term, round_number, True, prev_index, index, index_term, log.last_index, self.wants_commits)
         after_write.append((leader, reply))
 
     def handle_heartbeat(self, leader: str, message: Heartbeat) -> None:
@@ -135,9 +133,7 @@ class FollowerState:
         if message.commit > log.last_index:
             self._counters["acknowledged_entries_lost"] += 1
         if message.wants_answer:
-            self._after_write.append(
-                (leader, HeartbeatReply(message.term, message.round, self.wants_commits))
-            )
+            self._after_write.append((leader, HeartbeatReply(message.term, message.round, self.wants_commits)))
 
     def handle_install_snapshot(self, leader: str, message: InstallSnapshot) -> None:
         """

@@ -25,7 +25,11 @@ __all__ = ["ENTRY_OVERHEAD_BYTES", "ConfigurationDecoder", "RaftLog"]
 ConfigurationDecoder = Callable[[bytes], Configuration]
 
 ENTRY_OVERHEAD_BYTES = 24
-"""The size counted for each entry in addition to its data. It approximates the term, index, kind and framing on the wire."""
+"""
+The size counted for each entry in addition to its data.
+
+It approximates the term, index, kind and framing on the wire.
+"""
 
 _CONFIGURATION = int(EntryKind.CONFIGURATION)
 
@@ -70,9 +74,7 @@ class RaftLog:
         kept: list[Entry] = []
         if entries:
             first = entries[0].index
-            invariant(
-                first <= snapshot.index + 1, "log begins at %d, snapshot is at %d", first, snapshot.index
-            )
+            invariant(first <= snapshot.index + 1, "log begins at %d, snapshot is at %d", first, snapshot.index)
             offset = snapshot.index - first
             if offset < 0:
                 kept = list(entries)
@@ -282,7 +284,9 @@ class RaftLog:
         self.configuration = self._configurations[-1][1]
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Discard all entries and restart the log after a snapshot from the leader, whose file must already be durable."""
+        """
+        Discard all entries and restart the log after a snapshot from the leader, whose file must already be durable.
+        """
         self._entries = []
         self.snapshot = self.restored = meta
         self.start_index = self.last_index = self.writing_index = self.stable_index = meta.index
@@ -294,18 +298,14 @@ class RaftLog:
 
     def check_invariants(self) -> None:
         invariant(self.last_index == self.start_index + len(self._entries), "last index is off")
-        invariant(
-            self.last_term == (self._entries[-1].term if self._entries else self.start_term), "last term"
-        )
+        invariant(self.last_term == (self._entries[-1].term if self._entries else self.start_term), "last term")
         invariant(self.start_index <= self.snapshot.index, "compacted past the snapshot")
         invariant(self.start_index <= self.stable_index, "compacted entries that are not durable")
         invariant(self.stable_index <= self.writing_index <= self.last_index, "durable past the log")
         invariant(self.commit_index <= self.last_index, "commit past the log: was it truncated or lost?")
         invariant(self.snapshot.index <= self.commit_index, "snapshot of entries that are not committed")
         invariant(self.applying_index <= self.commit_index, "applying entries that are not committed")
-        invariant(
-            self.configuration_index <= max(self.last_index, self.snapshot.index), "phantom configuration"
-        )
+        invariant(self.configuration_index <= max(self.last_index, self.snapshot.index), "phantom configuration")
         tail = self._entries[-16:]
         term, index = -1, self.last_index - len(tail)
         for entry in tail:

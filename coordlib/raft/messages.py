@@ -147,12 +147,5 @@ class TimeoutNow(NamedTuple):
 
 
 RaftMessage: TypeAlias = (
-    RequestVote
-    | VoteReply
-    | AppendEntries
-    | AppendReply
-    | Heartbeat
-    | HeartbeatReply
-    | InstallSnapshot
-    | TimeoutNow
+    RequestVote | VoteReply | AppendEntries | AppendReply | Heartbeat | HeartbeatReply | InstallSnapshot | TimeoutNow
 )

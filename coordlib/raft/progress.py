@@ -124,10 +124,7 @@ class Progress:
         total = sum(item.size_bytes for item in self.inflight)
         invariant(self.inflight_bytes == total, "%s: window counts %d", self.node_id, self.inflight_bytes)
         invariant(
-            all(
-                a.last_index < b.last_index
-                for a, b in zip(self.inflight, list(self.inflight)[1:], strict=False)
-            ),
+            all(a.last_index < b.last_index for a, b in zip(self.inflight, list(self.inflight)[1:], strict=False)),
             "%s: window out of order",
             self.node_id,
         )

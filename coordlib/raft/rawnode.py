@@ -294,7 +294,11 @@ class RawNode:
         log.compact(meta, start_index)
 
     def report_snapshot(self, follower: str, status: SnapshotStatus) -> None:
-        """Report that a snapshot transfer to `follower` has finished or failed. Every requested transfer must be reported."""
+        """
+        Report that a snapshot transfer to `follower` has finished or failed.
+
+        Every requested transfer must be reported.
+        """
         if self._as_leader is not None:
             self._as_leader.snapshot_sent(follower, status.is_success)
 
@@ -339,7 +343,8 @@ class RawNode:
         """
         Prevent this node from voting or campaigning until its durable log has reached (`term`, `index`).
 
-        This is needed when the node has restarted and its peers report that it acknowledged entries that it no longer has.
+        This is needed when the node has restarted and its peers report that it acknowledged entries that it no longer
+        has.
         """
         self._required_log_end = max((term, index), self._required_log_end or (0, 0))
         self._lift_bar()
@@ -353,7 +358,9 @@ class RawNode:
 
     @property
     def wants_commits(self) -> bool:
-        """True if this follower asks to be notified of commits immediately, instead of with the next entries or heartbeat."""
+        """
+        True if this follower asks to be notified of commits immediately, instead of with the next entries or heartbeat.
+        """
         return self._as_follower.wants_commits
 
     @wants_commits.setter
@@ -463,7 +470,9 @@ class RawNode:
         self.leader = leader
 
     def _begin_campaign(self) -> None:
-        """Start a pre-vote, which checks whether this node could win an election without deposing a leader (Thesis §9.6)."""
+        """
+        Start a pre-vote, which checks whether this node could win an election without deposing a leader (Thesis §9.6).
+        """
         self.counters["pre_campaigns"] += 1
         self.role = Role.PRE_CANDIDATE
         self.leader = ""
@@ -473,7 +482,11 @@ class RawNode:
         self._tally()
 
     def _become_candidate(self, *, is_transfer: bool = False) -> None:
-        """Start an election in the next term. This node's own vote only counts once it is durable (see `_count_own_vote`)."""
+        """
+        Start an election in the next term.
+
+        This node's own vote only counts once it is durable (see `_count_own_vote`).
+        """
         self.counters["campaigns"] += 1
         self.role = Role.CANDIDATE
         self.term += 1
@@ -504,9 +517,7 @@ class RawNode:
             return True
         # The log has removed this node, but until that is committed, it may be the only node whose log is long enough
         # to lead (Thesis §4.2.2). In that case, it does not count its own vote.
-        return log.configuration_index > log.commit_index and is_voter(
-            log.previous_configuration, self.node_id
-        )
+        return log.configuration_index > log.commit_index and is_voter(log.previous_configuration, self.node_id)
 
     def _ask_for_votes(self, term: int, *, is_pre_vote: bool = False, is_transfer: bool = False) -> None:
         log = self.log
@@ -519,7 +530,8 @@ class RawNode:
         """
         Count this node's vote for itself, once that vote is durable.
 
-        If the vote were counted earlier, the node could crash, forget it, and vote for another candidate in the same term.
+        If the vote were counted earlier, the node could crash, forget it, and vote for another candidate in the same
+        term.
         """
         if (
             self.role is Role.CANDIDATE
@@ -579,12 +591,7 @@ class RawNode:
             self.counters["malformed"] += 1
             return
         is_repeated = self.vote == sender and message.term == self.term and not message.is_pre_vote
-        if (
-            message.term < self.term
-            or message.is_transfer
-            or is_repeated
-            or not self._is_silent_towards(sender)
-        ):
+        if message.term < self.term or message.is_transfer or is_repeated or not self._is_silent_towards(sender):
             self._answer_vote(sender, message)
         elif self.is_leader or len(self._election.deferred) >= DEFERRED_MAX:
             self._refuse_vote(sender, message)
@@ -659,7 +666,11 @@ class RawNode:
     # -- replies to a leader
 
     def _meet_later_term(self, sender: str, term: int) -> None:
-        """Step down after a reply with a higher term. Non-members are ignored, because a removed node may be in any term."""
+        """
+        Step down after a reply with a higher term.
+
+        Non-members are ignored, because a removed node may be in any term.
+        """
         log = self.log
         if is_voter(log.configuration, sender) or sender in log.configuration.learners:
             self._become_follower(term, "")
@@ -697,7 +708,9 @@ class RawNode:
 
     @property
     def is_barred(self) -> bool:
-        """True if this node may not vote or campaign, because it has lost acknowledged entries and has not caught up yet."""
+        """
+        True if this node may not vote or campaign, because it has lost acknowledged entries and has not caught up yet.
+        """
         return self._required_log_end is not None
 
     @property
@@ -735,9 +748,7 @@ class RawNode:
         invariant(self.is_leader == (self.role is Role.LEADER), "leader in another role")
         invariant(self.is_leader == (self._as_leader is not None), "leader without a leader's state")
         if self._as_leader is not None:
-            invariant(
-                self._durable_state == (self.term, self.node_id), "leader whose own vote is not durable"
-            )
+            invariant(self._durable_state == (self.term, self.node_id), "leader whose own vote is not durable")
             invariant(self.leader == self.node_id, "leader that follows another")
             invariant(self._as_leader.term == self.term, "leader of an earlier term")
             self._as_leader.check_invariants()

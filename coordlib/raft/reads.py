@@ -19,7 +19,11 @@ __all__ = ["ReadLease", "ReadQueue"]
 
 
 class ReadQueue:
-    """A queue that tracks each linearizable read until it is confirmed or fails. Reads are identified by opaque contexts."""
+    """
+    A queue that tracks each linearizable read until it is confirmed or fails.
+
+    Reads are identified by opaque contexts.
+    """
 
     def __init__(self) -> None:
         self.waiting: list[object] = []  # no round has begun for them yet
@@ -61,7 +65,11 @@ class ReadQueue:
         self.is_round_due = bool(self.waiting_for_quorum)
 
     def fail_all(self) -> None:
-        """Fail all pending reads, because leadership has been lost. Reads that are already confirmed are not affected."""
+        """
+        Fail all pending reads, because leadership has been lost.
+
+        Reads that are already confirmed are not affected.
+        """
         for _, _, contexts in self.rounds:
             self.failed.extend(contexts)
         self.rounds.clear()
@@ -91,7 +99,9 @@ class ReadLease:
         self._begun.append((round_number, now))
 
     def is_valid(self, round_echoed: int, now: int) -> bool:
-        """Return True if the lease still holds at `now`, given the newest heartbeat round that a quorum has acknowledged."""
+        """
+        Return True if the lease still holds at `now`, given the newest heartbeat round that a quorum has acknowledged.
+        """
         begun = self._begun
         while len(begun) > 1 and begun[1][0] <= round_echoed:
             begun.popleft()

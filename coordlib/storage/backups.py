@@ -49,7 +49,9 @@ class BackupStream:
         self._append(_NUMBER.pack(len(piece)) + piece)
 
     def finish(self) -> None:
-        """Write the final hash, without which readers reject the backup, and fsync the output if it is a regular file."""
+        """
+        Write the final hash, without which readers reject the backup, and fsync the output if it is a regular file.
+        """
         self.write(b"")
         self._append(self._hash.digest())
         self._file.flush()

@@ -174,7 +174,9 @@ class EventStorage(Protocol):
 
     @property
     def damage(self) -> Mapping[int, str]:
-        """The damaged files found so far, as a mapping from each file's first position to a description of the damage."""
+        """
+        The damaged files found so far, as a mapping from each file's first position to a description of the damage.
+        """
 
     def end_of(self, position: int) -> int:
         """
@@ -290,7 +292,11 @@ class LogStorage(Protocol):
         """Return the event storage of `group`. Every call returns the same object."""
 
     def close(self) -> None:
-        """Close all files and unlock the directory. This is idempotent, never raises, and writes nothing after a failure."""
+        """
+        Close all files and unlock the directory.
+
+        This is idempotent, never raises, and writes nothing after a failure.
+        """
 
 
 def check_format(path: str, version: int) -> None:
@@ -312,8 +318,8 @@ def check_identity(identity: DiskIdentity, directory: str, node_id: str, cluster
     """
     if identity.cluster_name.startswith(f"{cluster_name} (moved to "):  # see `StoredCluster.moved_name`
         raise StartError(
-            f"`coordlib move` has closed {directory} of cluster {identity.cluster_name}. When the move is complete, give "
-            "that address as log, instead of node, members and data_dir",
+            f"`coordlib move` has closed {directory} of cluster {identity.cluster_name}. When the move is complete, "
+            "give that address as log, instead of node, members and data_dir",
             path=directory,
             found=identity.cluster_name,
         )

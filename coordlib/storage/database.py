@@ -38,12 +38,7 @@ VERSION: Final = 1
 COPY_SIZE_BYTES: Final = 1 << 20
 
 # The errors that indicate damaged content. Others, such as a full disk, imply nothing about the file.
-_DAMAGE_CODES: Final = (
-    sqlite3.SQLITE_ERROR,
-    sqlite3.SQLITE_CORRUPT,
-    sqlite3.SQLITE_NOTADB,
-    sqlite3.SQLITE_READONLY,
-)
+_DAMAGE_CODES: Final = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_READONLY)
 _COUNT: Final = struct.Struct("<QI")  # the number of commits, and its checksum
 
 # Changing the schema changes the disk format, and requires a new VERSION.
@@ -117,18 +112,14 @@ class Database:
         if not version and not run("SELECT count(*) FROM sqlite_schema").fetchone()[0]:
             self._connection.executescript(f"BEGIN; {_SCHEMA} PRAGMA user_version={VERSION}; COMMIT")
         elif version != VERSION:
-            raise self._damaged(
-                f"it has format {version}, not {VERSION}. If a newer coordlib wrote it, upgrade"
-            )
+            raise self._damaged(f"it has format {version}, not {VERSION}. If a newer coordlib wrote it, upgrade")
         if (problem := run("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
             raise self._damaged(problem)
         # Raises if a damaged header forbids writes.
         self._connection.executescript("BEGIN; UPDATE summary SET commits = 0; ROLLBACK")
         items = dict(run("SELECT key, value FROM items"))
         match run("SELECT commits, checksum FROM summary").fetchall():
-            case [(int(commits), checksum)] if checksum == commits + sum(
-                map(_checksum, items, items.values())
-            ):
+            case [(int(commits), checksum)] if checksum == commits + sum(map(_checksum, items, items.values())):
                 if commits < (counted := self._read_count()):
                     raise self._damaged(f"it has only {commits} of {counted} acknowledged writes")
                 return items

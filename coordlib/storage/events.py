@@ -1,12 +1,13 @@
 """
 The files that hold a group's events, which are arbitrary byte strings at consecutive positions.
 
-Every event is also in the log until a snapshot covers it. Events are therefore written without syncing, and `sync` is called
-before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot again, at the
-same positions, and they overwrite whatever the crash left of them.
+Every event is also in the log until a snapshot covers it. Events are therefore written without syncing, and `sync` is
+called before a snapshot is installed. After a crash, replaying the log produces the events that follow the snapshot
+again, at the same positions, and they overwrite whatever the crash left of them.
 
-On disk, a file `<group>-<position>.dropped` is an empty marker. It records that the cluster has dropped the events before this
-position, until a snapshot records the same. A file `<group>-<position>.events` holds events starting at this position::
+On disk, a file `<group>-<position>.dropped` is an empty marker. It records that the cluster has dropped the events
+before this position, until a snapshot records the same. A file `<group>-<position>.events` holds events starting at
+this position::
 
     file     = header, index, events
     header   = 0  magic          8   "coordevt"
@@ -22,8 +23,8 @@ position, until a snapshot records the same. A file `<group>-<position>.events` 
 
 The event at a position is found with two reads, and nothing has to be kept in memory for it.
 
-A repair writes a copy of a damaged file, with `.tmp` appended to its name, and then renames the copy, so a crash during a
-repair leaves the original file unchanged.
+A repair writes a copy of a damaged file, with `.tmp` appended to its name, and then renames the copy, so a crash during
+a repair leaves the original file unchanged.
 """
 
 from __future__ import annotations
@@ -71,7 +72,11 @@ _INDEX = _HEADER.size + _CHECKSUM.size
 
 
 def parse_events_name(name: str) -> tuple[int, int, str] | None:
-    """Parse a file name into (group, position, EVENTS or DROPPED). Return None if it is not the name of an event file."""
+    """
+    Parse a file name into (group, position, EVENTS or DROPPED).
+
+    Return None if it is not the name of an event file.
+    """
     stem, _, kind = name.partition(".")
     if len(stem) != 25 or stem[8] != "-" or kind not in (EVENTS, DROPPED):
         return None
@@ -433,7 +438,9 @@ class EventFiles:
         return events
 
     def _read_offsets(self, opened: _OpenFile, position: int, count: int) -> tuple[int, ...]:
-        """Return the file offsets of `count` events starting at `position`, with 0 for any that the file does not contain."""
+        """
+        Return the file offsets of `count` events starting at `position`, with 0 for any that the file does not contain.
+        """
         slot = position - opened.first
         size = _OFFSET.size * max(0, min(count, opened.slots + 1 - slot))
         data = opened.file.pread(size, _INDEX + _OFFSET.size * slot)

@@ -14,8 +14,8 @@ __all__ = ["EventualFile", "SavedState"]
 NAME: Final = "eventual.db"
 _NOTES: Final = b"notes"  # cannot collide with any other key
 _REMEDY: Final = (
-    f"move all files {NAME}* out of the directory, and start the member again. It then gets the eventual maps from the other "
-    "members. Writes that only this disk had are lost: without other members, restore a backup instead"
+    f"move all files {NAME}* out of the directory, and start the member again. It then gets the eventual maps from the "
+    "other members. Writes that only this disk had are lost: without other members, restore a backup instead"
 )
 
 SavedState: TypeAlias = tuple[bytes, bytes, int, bytes]
@@ -23,13 +23,19 @@ SavedState: TypeAlias = tuple[bytes, bytes, int, bytes]
 
 
 class EventualFile:
-    """The file that stores a member's eventual maps. It is not thread-safe, and raises the same errors as `Database`."""
+    """
+    The file that stores a member's eventual maps.
+
+    It is not thread-safe, and raises the same errors as `Database`.
+    """
 
     def __init__(self, directory: str) -> None:
         self._database = Database(f"{directory}/{NAME}", _REMEDY)
 
     def load(self) -> tuple[list[SavedState], bytes]:
-        """Open the file, and return the saved states in order of change number, and the `notes` from the last `write`."""
+        """
+        Open the file, and return the saved states in order of change number, and the `notes` from the last `write`.
+        """
         items = self._database.open()
         notes = items.pop(_NOTES, b"")
         states: list[SavedState] = []

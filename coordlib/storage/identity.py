@@ -52,17 +52,11 @@ def decode_identity(data: bytes, path: str) -> DiskIdentity:
     magic, version, size = _HEADER.unpack_from(data)
     body = data[20:]
     # Newer disk formats may change the body, but must keep this header and its checksum.
-    if (
-        magic != _MAGIC
-        or size != len(body)
-        or _CHECKSUM.unpack_from(data, 16)[0] != crc32(body, crc32(data[:16]))
-    ):
+    if magic != _MAGIC or size != len(body) or _CHECKSUM.unpack_from(data, 16)[0] != crc32(body, crc32(data[:16])):
         raise damaged
     check_format(path, version)
     try:
-        node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut, member_list = cbor.decode(
-            body
-        )
+        node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut, member_list = cbor.decode(body)
         return DiskIdentity(
             version,
             node_id,

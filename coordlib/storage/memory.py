@@ -166,16 +166,12 @@ class MemoryStorage:
             raise StartError("this storage is open already")
         is_new = self._identity is None
         if self._identity is None:
-            self._identity = DiskIdentity(
-                FORMAT_VERSION, self._node_id, self._new_disk_id, self._cluster_name, b"", ()
-            )
+            self._identity = DiskIdentity(FORMAT_VERSION, self._node_id, self._new_disk_id, self._cluster_name, b"", ())
         groups: dict[int, RecoveredGroup] = {}
         for group in sorted(self._groups):
             state = self._groups[group]
             self._adopt_snapshot(state)
-            groups[group] = RecoveredGroup(
-                state.hard_state, state.snapshot, list(state.entries), state.cut_from
-            )
+            groups[group] = RecoveredGroup(state.hard_state, state.snapshot, list(state.entries), state.cut_from)
         self._is_open = True
         self._refusal = None
         return RecoveredDisk(self._identity, groups, is_new, [])
@@ -200,10 +196,7 @@ class MemoryStorage:
     def set_identity(self, identity: DiskIdentity) -> None:
         self._check()
         assert self._identity is not None
-        invariant(
-            identity[:4] == self._identity[:4],
-            "the first four fields of an identity never change",
-        )
+        invariant(identity[:4] == self._identity[:4], "the first four fields of an identity never change")
         self._identity = identity
 
     def write(self, batch: Sequence[Persist]) -> None:

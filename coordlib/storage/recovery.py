@@ -154,7 +154,9 @@ class RecoveredSegment(NamedTuple):
 
 
 class Replay(NamedTuple):
-    """The result of reading all segments: their content, and the repairs to make before anything new is acknowledged."""
+    """
+    The result of reading all segments: their content, and the repairs to make before anything new is acknowledged.
+    """
 
     groups: dict[int, GroupLog]
     # These are consecutive. Writing continues in the second-to-last segment, and the last one is empty.
@@ -291,14 +293,10 @@ def _apply(
                 if not before:
                     groups[group] = GroupLog(index, last_term, state)
                 elif (log.hard_state, log.last_index) != (state, index):
-                    raise StorageCorrupt(
-                        f"group {group}: its checkpoint contradicts the log; {CORRUPT_REMEDY}"
-                    )
+                    raise StorageCorrupt(f"group {group}: its checkpoint contradicts the log; {CORRUPT_REMEDY}")
             elif kind != CLOSED:
                 raise StorageCorrupt(f"record of unknown kind {kind}; {CORRUPT_REMEDY}")
         if before is not None and not is_linked:
             raise StorageCorrupt(f"the segment has no link to the previous one; {CORRUPT_REMEDY}")
     except (StorageCorrupt, UnicodeDecodeError, struct.error) as exc:
-        raise StorageCorrupt(
-            f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}", path=path
-        ) from exc
+        raise StorageCorrupt(f"{path}: batch {batch.sequence} at byte {batch.offset}: {exc}", path=path) from exc

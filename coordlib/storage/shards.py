@@ -23,7 +23,11 @@ __all__ = ["check_shards", "mark_shard"]
 
 
 def mark_shard(path: str, group: int, disk_id: bytes) -> None:
-    """Durably record that the shard stored at `path` has the given `disk_id`. Raise OSError if a marker cannot be written."""
+    """
+    Durably record that the shard stored at `path` has the given `disk_id`.
+
+    Raise OSError if a marker cannot be written.
+    """
     index, count = place_of(group)
     if count == 1:
         return
@@ -49,7 +53,8 @@ def check_shards(directory: str, count: int) -> None:
         return  # the directory is new, or the storage will report the error
     for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
         raise StartError(
-            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is fixed when a "
+            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. "
+            "The number is fixed when a "
             f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
             path=directory,
         )
@@ -66,7 +71,8 @@ def _check_shard(path: str, disk_id: bytes) -> None:
         if read_identity(PosixFileSystem(), path).disk_id == disk_id:
             return
     raise StartError(
-        f"{path} is missing, empty or exchanged, but this member had data there. It could give the same tokens again. Put the "
+        f"{path} is missing, empty or exchanged, but this member had data there. It could give the same tokens again. "
+        "Put the "
         f"directory back, or mount it. Or empty {os.path.dirname(path)}, and run `coordlib members replace` or "
         "`coordlib restore`",
         path=path,

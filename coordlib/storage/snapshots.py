@@ -40,7 +40,11 @@ __all__ = ["SnapshotFileReader", "SnapshotFileWriter", "parse_snapshot_name", "s
 
 BLOCK_SIZE = 65536
 SYNC_SIZE = 1 << 20
-"""The number of bytes written between fdatasync calls. Each takes about 0.5 ms, which avoids one long stall in `finish`."""
+"""
+The number of bytes written between fdatasync calls.
+
+Each takes about 0.5 ms, which avoids one long stall in `finish`.
+"""
 
 _STRIDE = BLOCK_SIZE + 4
 _MAGIC = b"coordsnp"
@@ -197,9 +201,7 @@ class SnapshotFileReader:
 
     __slots__ = ("_body", "_file", "_on_close", "_path", "_seed", "group", "meta", "size")
 
-    def __init__(
-        self, file: File, path: str, disk_id: bytes, on_close: Callable[[], None] | None = None
-    ) -> None:
+    def __init__(self, file: File, path: str, disk_id: bytes, on_close: Callable[[], None] | None = None) -> None:
         self._file = file
         self._path = path
         self._on_close = on_close

@@ -16,10 +16,18 @@ This is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS. It is -1 on Window
 
 
 def monotonic_ms() -> int:
-    """Return the monotonic clock's time in milliseconds, rounded down. Only differences between values are meaningful."""
+    """
+    Return the monotonic clock's time in milliseconds, rounded down.
+
+    Only differences between values are meaningful.
+    """
     return (time.monotonic_ns() if CLOCK < 0 else time.clock_gettime_ns(CLOCK)) // 1_000_000
 
 
 def nanosecond_clock() -> Callable[[], int]:
-    """Return a callable that reads the monotonic clock in nanoseconds. It is twice as fast as a Python wrapper function."""
+    """
+    Return a callable that reads the monotonic clock in nanoseconds.
+
+    It is twice as fast as a Python wrapper function.
+    """
     return time.monotonic_ns if CLOCK < 0 else functools.partial(time.clock_gettime_ns, CLOCK)

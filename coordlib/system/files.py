@@ -48,7 +48,11 @@ def sync_directory(path: str) -> None:
 
 
 def allocate(descriptor: int, size: int) -> None:
-    """Extend a file with zeros to at least `size` bytes. On Linux, also reserve the space if the file system supports it."""
+    """
+    Extend a file with zeros to at least `size` bytes.
+
+    On Linux, also reserve the space if the file system supports it.
+    """
     if sys.platform == "linux":
         try:
             os.posix_fallocate(descriptor, 0, size)
@@ -74,7 +78,9 @@ def is_only_user(descriptor: int) -> bool:
 
 
 def file_system_of(directory: str) -> str:
-    """Return the type of the file system that holds `directory`, such as "ext4", or an empty string if it is unknown."""
+    """
+    Return the type of the file system that holds `directory`, such as "ext4", or an empty string if it is unknown.
+    """
     try:
         with open("/proc/mounts", encoding="utf-8", errors="replace") as file:
             kinds = {point: kind for _, point, kind, *_ in map(str.split, file)}
@@ -119,7 +125,8 @@ class SqliteLock:
             return  # Windows, which cannot fork either
         self.uri += "?vfs=unix-none"
         try:
-            # On Linux, the sqlite3 shell would ignore flock(2). macOS has this constant too, but another `struct flock`.
+            # On Linux, the sqlite3 shell would ignore flock(2). macOS has this constant too, but another
+            # `struct flock`.
             if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
                 fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, struct.pack("h62x", fcntl.F_WRLCK))
             else:

@@ -79,7 +79,8 @@ starting = threading.RLock()
 """
 Held while a thread starts a subprocess.
 
-Forks wait for this lock, because the child would otherwise inherit a pipe, and the thread would block until that child exits.
+Forks wait for this lock, because the child would otherwise inherit a pipe, and the thread would block until that child
+exits.
 """
 
 importing = threading.RLock()
@@ -91,7 +92,11 @@ Forks wait for this lock, because a child that inherits a half-imported module h
 
 
 def process() -> Process:
-    """Return the identity of the current process. If this is a child whose fork hooks have not run yet, run them first."""
+    """
+    Return the identity of the current process.
+
+    If this is a child whose fork hooks have not run yet, run them first.
+    """
     if _current.pid != os.getpid():
         _enter_child()
     return _current
@@ -167,8 +172,8 @@ def connecting() -> Iterator[None]:
     """
     Delay any fork, for up to `CONNECTING_SECONDS_MAX`, while the `with` block connects to a database.
 
-    Recovery connects in the background, even in a server that is about to fork its workers. While connecting, a driver holds
-    locks in OpenSSL and the DNS resolver. A child that inherits one of those locks hangs when it first connects.
+    Recovery connects in the background, even in a server that is about to fork its workers. While connecting, a driver
+    holds locks in OpenSSL and the DNS resolver. A child that inherits one of those locks hangs when it first connects.
     """
     is_done = threading.Event()
     try:
@@ -180,7 +185,11 @@ def connecting() -> Iterator[None]:
 
 
 def _enter_child(*, starts_program: bool = False) -> None:
-    """Run the fork hooks in a new child process. If other threads call this at the same time, they wait until it is done."""
+    """
+    Run the fork hooks in a new child process.
+
+    If other threads call this at the same time, they wait until it is done.
+    """
     global _current
     pid = os.getpid()
     with _entering.setdefault(pid, threading.RLock()):

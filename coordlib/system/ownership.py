@@ -85,19 +85,22 @@ def check_directory(path: str) -> None:
         raise PermissionError(
             errno.EPERM,
             f"{existing} belongs to the user {describe_user(status.st_uid)}, who could not use files that root creates "
-            f"there. Run this as that user. Only if the service itself runs as root, choose another path or run {remedy} first",
+            "there. Run this as that user. Only if the service itself runs as root, "
+            f"choose another path or run {remedy} first",
         )
     check_not_planted(path)
 
 
 def check_not_planted(path: str) -> None:
-    """Raise `PermissionError` if a component of `path` is in a world-writable directory and is owned by another user."""
+    """
+    Raise `PermissionError` if a component of `path` is in a world-writable directory and is owned by another user.
+    """
     for part, status in _foreign_parts(path):
         if part.parent.stat().st_mode & stat.S_IWOTH:
             raise PermissionError(
                 errno.EPERM,
-                f"{part} belongs to the user {describe_user(status.st_uid)}, and any user could have put it there. Choose "
-                f"another path, or if you trust its content, run {chown_command(str(part), os.geteuid())}",
+                f"{part} belongs to the user {describe_user(status.st_uid)}, and any user could have put it there. "
+                f"Choose another path, or if you trust its content, run {chown_command(str(part), os.geteuid())}",
             )
 
 
@@ -107,8 +110,8 @@ def check_links(path: str) -> None:
         if stat.S_ISLNK(status.st_mode):
             raise PermissionError(
                 errno.EPERM,
-                f"{part} is a symbolic link of the user {describe_user(status.st_uid)}, who could point it at any file. "
-                "Give the real path",
+                f"{part} is a symbolic link of the user {describe_user(status.st_uid)}, who could point it at any "
+                "file. Give the real path",
             )
 
 
@@ -134,8 +137,8 @@ def private_directory(stem: str, *, create: bool) -> str:
     """
     Return the path of a directory that only the current user can access.
 
-    The path is `stem`. If another user has taken that name, it is `stem-1`, `stem-2` and so on. An existing directory is
-    preferred, so that this user's processes agree even after an earlier name has become free.
+    The path is `stem`. If another user has taken that name, it is `stem-1`, `stem-2` and so on. An existing directory
+    is preferred, so that this user's processes agree even after an earlier name has become free.
 
     Args:
         create: Create the directory now, before another user can. Errors are ignored here, and surface when it is used.

@@ -97,7 +97,11 @@ class Waker:
             self._write()
 
     def clear(self) -> None:
-        """Consume pending wake-ups, so that the descriptor is no longer readable. Only the polling thread may call this."""
+        """
+        Consume pending wake-ups, so that the descriptor is no longer readable.
+
+        Only the polling thread may call this.
+        """
         # Reset the flag last. A wake-up before that point writes nothing, which is safe because its caller has already
         # queued its work, and the polling thread is about to check the queue.
         try:

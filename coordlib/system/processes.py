@@ -143,7 +143,8 @@ def stop_and_user_signals() -> list[int]:
 
 def dying_with_this_process() -> Callable[[], None] | None:
     """
-    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits, or None if the system cannot.
+    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits, or None if the system
+    cannot.
 
     Source: PR_SET_PDEATHSIG in prctl(2). It does not apply to the child's own children, or to a set-user-ID program.
     """
@@ -161,7 +162,11 @@ def dying_with_this_process() -> Callable[[], None] | None:
 
 
 def seed_c_random() -> None:
-    """Seed the C library's `rand()`, which otherwise returns the same numbers in every process. Do nothing on Windows."""
+    """
+    Seed the C library's `rand()`, which otherwise returns the same numbers in every process.
+
+    Do nothing on Windows.
+    """
     if sys.platform != "win32":
         ctypes.CDLL(None).srand(ctypes.c_uint(int.from_bytes(os.urandom(4))))
 
@@ -199,7 +204,11 @@ def _read_proc(path: str) -> bytes:
 
 
 def is_gone(pid: int) -> bool:
-    """Return True if no process, not even a zombie, has this id. Do not use this on Windows, where signal 0 is Ctrl-C."""
+    """
+    Return True if no process, not even a zombie, has this id.
+
+    Do not use this on Windows, where signal 0 is Ctrl-C.
+    """
     try:
         os.kill(pid, 0)
     except OSError as error:

@@ -5,13 +5,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from coordlib.testing.aggregates import given, stored
-    from coordlib.testing.simulation.application import (
-        Application,
-        Simulation,
-        SimulationFailed,
-        Summary,
-        simulate,
-    )
+    from coordlib.testing.simulation.application import Application, Simulation, SimulationFailed, Summary, simulate
     from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
     from coordlib.testing.simulation.threads import NotSimulated
 

@@ -63,7 +63,8 @@ class given(Generic[A]):
         Assert that the aggregate has recorded exactly these new events since `given`.
 
         Raises:
-            AssertionError: Different events were recorded, or replaying the events does not reproduce the aggregate's state.
+            AssertionError: Different events were recorded, or replaying the events does not reproduce the aggregate's
+                state.
             UsageError: A field of the aggregate does not have its declared type, so a snapshot could not be saved.
         """
         aggregate, kind = self.aggregate, type(self.aggregate)

@@ -53,7 +53,8 @@ _DEBIAN = Path("/usr/lib/postgresql")
 _IPC_RMID = 0
 _LIBC = ctypes.CDLL(None)
 # This launcher asks the kernel to kill it when its parent exits, and then executes the server. A preexec_fn is
-# unsuitable, because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently locked.
+# unsuitable, because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently
+# locked.
 _LAUNCH = """
 import ctypes, os, signal, sys
 end = sys.argv.index("--")
@@ -98,13 +99,15 @@ class DatabaseServer:
     """
 
     users: tuple[str, ...] | None = ()
-    """The users to try when root starts the server. The first that exists is used, or else `nobody`. None means stay root."""
+    """
+    The users to try when root starts the server.
+
+    The first that exists is used, or else `nobody`. None means stay root.
+    """
 
     def __init__(self, parent: str | None = None) -> None:
         self._user = None if self.users is None else _unprivileged(self.users)
-        self.directory = Path(
-            tempfile.mkdtemp(prefix="coordlib-db-", dir=parent or _parent_directory(self._user))
-        )
+        self.directory = Path(tempfile.mkdtemp(prefix="coordlib-db-", dir=parent or _parent_directory(self._user)))
         """The directory that contains the data, the socket and `server.log`."""
         self._process: subprocess.Popen[bytes] | None = None
         self._log = self.directory / "server.log"
@@ -293,7 +296,8 @@ class PostgreSQLServer(DatabaseServer):
             _LIBC.shmctl(int(lines[6].split()[1]), _IPC_RMID, None)
 
     def _is_ready(self) -> bool:
-        # Read the status as pg_ctl does. That needs no driver, and installing psycopg 3 would make Django stop using psycopg2.
+        # Read the status as pg_ctl does. That needs no driver, and installing psycopg 3 would make Django stop using
+        # psycopg2.
         try:
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
         except FileNotFoundError:
@@ -301,7 +305,11 @@ class PostgreSQLServer(DatabaseServer):
         return len(lines) >= 8 and lines[0] == str(self.pid) and lines[7].strip() == "ready"
 
     def dsn(self, database: str = "postgres", user: str = "coordlib") -> str:
-        """Return a connection string for `psycopg.connect` or the `PostgreSQL` resource. The database must already exist."""
+        """
+        Return a connection string for `psycopg.connect` or the `PostgreSQL` resource.
+
+        The database must already exist.
+        """
         return f"host={self.directory} dbname={database} user={user}"
 
 
@@ -403,8 +411,8 @@ def _parent_directory(user: pwd.struct_passwd | None) -> str:
         if user is None or all(folder.stat().st_mode & 0o001 for folder in (place, *place.parents)):
             return str(place)
     raise StartError(
-        f"no directory for a database server: $TMPDIR must have at most {_PARENT_CHARACTERS_MAX} characters, as the path of a "
-        "socket is limited, and other users must be able to enter it if root starts the server"
+        f"no directory for a database server: $TMPDIR must have at most {_PARENT_CHARACTERS_MAX} characters, as the "
+        "path of a socket is limited, and other users must be able to enter it if root starts the server"
     )
 
 

@@ -2,7 +2,8 @@
 An in-memory file system that can lose, tear and reorder any change that has not been synced.
 
 Tests run the production storage code on `SimulatedFileSystem`. In a crash it does the worst that POSIX allows, which is
-harsher than real file systems: each unsynced write, allocation, create, rename and unlink is kept or lost independently.
+harsher than real file systems: each unsynced write, allocation, create, rename and unlink is kept or lost
+independently.
 
 This module has no randomness of its own. `crash` uses the generator that it is given, and faults occur only where a
 test injects them, so the same seed reproduces the same run.
@@ -41,7 +42,9 @@ class RandomSource(Protocol):
 
 
 class PendingChange(NamedTuple):
-    """An unsynced change to a file: a write of `data` at `offset` or, if `data` is None, an extension to `offset` bytes."""
+    """
+    An unsynced change to a file: a write of `data` at `offset` or, if `data` is None, an extension to `offset` bytes.
+    """
 
     offset: int
     data: bytes | None
@@ -183,7 +186,8 @@ class SimulatedFileSystem:
         capacity: The maximum total size of all files in bytes, or None for no limit. Tests may change it at any time.
 
     Attributes:
-        size_bytes: The volume size from which `free_bytes` is calculated. Like a quota, `capacity` is not reflected there.
+        size_bytes: The volume size from which `free_bytes` is calculated. Like a quota, `capacity` is not reflected
+            there.
         counts: The number of calls to each operation.
         effects: The number of modifying operations that have been started.
         crash_at: The number of the modifying operation before which `CrashNow` is raised, or None to never raise it.
@@ -206,7 +210,8 @@ class SimulatedFileSystem:
         self._failed_directories: dict[str, str] = {}
         self._faults: dict[str, _Fault] = {}
         self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}  # (path, buffered, durable)
-        # A stand-in for the SQLite file in which a member saves eventual maps: (map, key) -> (number, state), plus notes.
+        # A stand-in for the SQLite file in which a member saves eventual maps: (map, key) -> (number, state), plus
+        # notes.
         self.maps: dict[tuple[bytes, bytes], tuple[int, bytes]] = {}
         self.map_notes = b""
 
@@ -299,13 +304,7 @@ class SimulatedFileSystem:
     # -- faults ------------------------------------------------------------------------------------------
 
     def fail(
-        self,
-        operation: str,
-        *,
-        error: int = errno.EIO,
-        path: str = "",
-        skip: int = 0,
-        is_sticky: bool = False,
+        self, operation: str, *, error: int = errno.EIO, path: str = "", skip: int = 0, is_sticky: bool = False
     ) -> None:
         """
         Make the next `operation` on a path that contains `path` fail, after letting `skip` such calls succeed.

@@ -113,9 +113,7 @@ class EtcdCluster:
         for number in range(count):
             address = f"127.0.0.1:{ports[count + number]}"
             command = etcd_command(number, "data", ports[:count], f"http{secure}://{address}")
-            self.servers.append(
-                EtcdServer([*command, *options], address, ports[2 * count + number], directory)
-            )
+            self.servers.append(EtcdServer([*command, *options], address, ports[2 * count + number], directory))
         self.url = f"etcd{secure}://{','.join(server.address for server in self.servers)}"
 
     def __enter__(self) -> Self:

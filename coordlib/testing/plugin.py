@@ -147,7 +147,8 @@ def pytest_runtest_makereport(
         report.sections.append(
             (
                 "coordlib",
-                f"simulated with seed {simulation.seed}, at {simulation.now:.3f} s. Repeat it: {simulation.repeat_with}",
+                f"simulated with seed {simulation.seed}, at {simulation.now:.3f} s. Repeat it: "
+                f"{simulation.repeat_with}",
             )
         )
     return report

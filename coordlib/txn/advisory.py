@@ -1,13 +1,13 @@
 """
 Session-level advisory locks, such as `pg_advisory_lock` and MariaDB's `GET_LOCK`.
 
-Applications take such a lock, write, commit and unlock. Inside a distributed transaction the real commit comes later, so the
-lock's next holder would not see the rows.
+Applications take such a lock, write, commit and unlock. Inside a distributed transaction the real commit comes later,
+so the lock's next holder would not see the rows.
 
-Invariant: a transaction does not commit if an advisory lock can pass to its next holder before the writes made under it are
-visible. On PostgreSQL, a branch takes the same lock at transaction level just before the application unlocks it, and a prepared
-transaction keeps that lock. This protects only that branch, because the others may commit a moment later. If there may be
-writes that it does not protect, the transaction aborts.
+Invariant: a transaction does not commit if an advisory lock can pass to its next holder before the writes made under it
+are visible. On PostgreSQL, a branch takes the same lock at transaction level just before the application unlocks it,
+and a prepared transaction keeps that lock. This protects only that branch, because the others may commit a moment
+later. If there may be writes that it does not protect, the transaction aborts.
 
 The unlock statement runs even then, because otherwise a pooled connection would keep the lock indefinitely.
 """
@@ -22,9 +22,7 @@ from coordlib.txn.participants import LocalParticipant, Participant
 
 __all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "LockStatement"]
 
-_ADVICE: Final = (
-    "Use cluster.lock(), or pg_advisory_xact_lock() if it protects only its own connection's writes"
-)
+_ADVICE: Final = "Use cluster.lock(), or pg_advisory_xact_lock() if it protects only its own connection's writes"
 RELEASED_EARLY: Final = (
     "a session-level advisory lock was released before the transaction's writes were committed, so its next holder "
     f"could read stale rows. {_ADVICE}"
@@ -39,9 +37,7 @@ HELD_AT_VOTE: Final = (
 )
 
 _ACQUIRES: Final = re.compile(r'\b(?:pg_(?:try_)?advisory_lock(?:_shared)?|get_lock)"?\s*\(')
-_RELEASES: Final = re.compile(
-    r'\b(?:pg_advisory_unlock(?:_shared|_all)?|release_lock|release_all_locks)"?\s*\('
-)
+_RELEASES: Final = re.compile(r'\b(?:pg_advisory_unlock(?:_shared|_all)?|release_lock|release_all_locks)"?\s*\(')
 _ACQUIRES_UNTIL_COMMIT: Final = re.compile(r'\bpg_(?:try_)?advisory_xact_lock(?:_shared)?"?\s*\(')
 _WRITES: Final = re.compile(r"\b(?:insert|update|delete|merge|call)\b")
 _STRINGS_AND_COMMENTS: Final = re.compile(r"'(?:[^'\\]|\\.)*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
@@ -57,7 +53,11 @@ class LockStatement(NamedTuple):
 
     @classmethod
     def parse(cls, sql: Any) -> LockStatement | None:
-        """Describe `sql`, which is text, bytes or a composed statement of psycopg. Return None if it uses no such lock."""
+        """
+        Describe `sql`, which is text, bytes or a composed statement of psycopg.
+
+        Return None if it uses no such lock.
+        """
         text = (sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)).lower()
         if "_lock" not in text and "_unlock" not in text:
             return None
@@ -78,13 +78,9 @@ class AdvisoryLocks:
 
     def __init__(self) -> None:
         self.outside_holders: set[object] = set()
-        self._finished_earlier: list[Participant] | None = (
-            None  # the callees that voted before the first lock
-        )
+        self._finished_earlier: list[Participant] | None = None  # the callees that voted before the first lock
 
-    def protect(
-        self, statement: LockStatement, connection: object, participants: Sequence[Participant]
-    ) -> bool:
+    def protect(self, statement: LockStatement, connection: object, participants: Sequence[Participant]) -> bool:
         """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
         own: Any = next((each for each in participants if _connection_of(each) is connection), None)
         if not statement.releases:
@@ -105,9 +101,7 @@ class AdvisoryLocks:
 
 
 def _connection_of(participant: Participant) -> object:
-    return (
-        getattr(participant.branch, "connection", None) if isinstance(participant, LocalParticipant) else None
-    )
+    return getattr(participant.branch, "connection", None) if isinstance(participant, LocalParticipant) else None
 
 
 def _may_have_written(participant: Participant) -> bool:

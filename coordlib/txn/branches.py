@@ -100,7 +100,9 @@ class BranchHeuristic(Exception):
 
 
 class ResourceBusy(Exception):
-    """Raised when a branch cannot be finished yet, because another process is finishing it or its connection is open."""
+    """
+    Raised when a branch cannot be finished yet, because another process is finishing it or its connection is open.
+    """
 
 
 class PreparedBranch(NamedTuple):
@@ -159,7 +161,8 @@ class Resource(Protocol):
 
         Raises:
             ResourceBusy: The branch cannot be finished yet.
-            Exception: The resource is currently unreachable. The branch is either still prepared, or has ended as requested.
+            Exception: The resource is currently unreachable. The branch is either still prepared, or has ended as
+                requested.
         """
 
 
@@ -170,23 +173,25 @@ class Branch(Protocol):
     Each method may block for up to the transaction's timeout. Calls can come from any thread, but are never concurrent.
 
     Attributes:
-        bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append data that
-            helps recovery, so the commit protocol reads it only after the vote.
+        bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append data
+            that helps recovery, so the commit protocol reads it only after the vote.
 
     A branch may also implement the following optional parts of the interface.
 
     A branch that runs application code before it votes, as an ORM does, may provide `flush()` and the property
-    `needs_flush`. It is flushed at the end of the block or of each call of a service, in the caller's context and inside the
-    transaction. If that raises an exception, the transaction is aborted and the exception reaches the caller unchanged. The
-    property `has_unfinished_work` is True while the application still has to commit or roll back something in the branch.
+    `needs_flush`. It is flushed at the end of the block or of each call of a service, in the caller's context and
+    inside the transaction. If that raises an exception, the transaction is aborted and the exception reaches the caller
+    unchanged. The property `has_unfinished_work` is True while the application still has to commit or roll back
+    something in the branch.
 
     A branch whose work involves ORM objects sets `is_orm` to True, so that `@transactional` does not retry its function
-    by default. If a branch has a `mark_as_callee` method, it is called when another application will decide the outcome.
+    by default. If a branch has a `mark_as_callee` method, it is called when another application will decide the
+    outcome.
 
     A branch whose driver can send without waiting may provide `in_stages(method) -> Stages | None`. Without doing any
-    I/O yet, this returns the "prepare" or "commit" step as `coordlib.operations.parallel.Stages`, which lets one thread drive
-    several branches at once. Each stage may wait only for the reply to the previous stage. If the result is None, the
-    ordinary method is called instead.
+    I/O yet, this returns the "prepare" or "commit" step as `coordlib.operations.parallel.Stages`, which lets one thread
+    drive several branches at once. Each stage may wait only for the reply to the previous stage. If the result is None,
+    the ordinary method is called instead.
 
     A branch that uses one of the application's connections may provide `abandon()`, which must neither block nor raise.
     It is called before the branch is handed over to background recovery. The application continues after that, so the
@@ -230,7 +235,8 @@ class Branch(Protocol):
         Commit the prepared branch. This is only called after a vote of YES, and may be called more than once.
 
         Raises:
-            BranchHeuristic: The branch has ended contrary to the decision, or has vanished with no proof of its outcome.
+            BranchHeuristic: The branch has ended contrary to the decision, or has vanished with no proof of its
+                outcome.
             Exception: The resource is unreachable. Recovery will finish the branch.
         """
 

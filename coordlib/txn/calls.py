@@ -1,11 +1,12 @@
 """
 Detecting calls that may have missed each other's writes.
 
-Each HTTP call and each hosted service works in a database transaction of its own, whose writes remain invisible until the
-decision. A call that depends on them would get a wrong answer without any error, and its caller cannot know whether it does.
+Each HTTP call and each hosted service works in a database transaction of its own, whose writes remain invisible until
+the decision. A call that depends on them would get a wrong answer without any error, and its caller cannot know whether
+it does.
 
-Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later went to
-the same HTTP service or used the same database. Calls that the application has declared independent are exempt.
+Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later
+went to the same HTTP service or used the same database. Calls that the application has declared independent are exempt.
 
 Each process checks only the calls that it has made. A vote reports the databases that were used anywhere beneath it, so
 two calls in different processes are compared by the closest caller that they have in common.
@@ -28,9 +29,10 @@ from coordlib.txn.service import RemoteParticipant
 __all__ = ["REMEDIES", "CallHistory", "independent_calls"]
 
 REMEDIES: Final = (
-    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. If the first "
-    "is only an HTTP lookup, send it in `with outside_transaction():`. If neither call depends on the other, make both in "
-    "one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
+    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. "
+    "If the first "
+    "is only an HTTP lookup, send it in `with outside_transaction():`. If neither call depends on the other, make "
+    "both in one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
 )
 
 _Voter = LocalParticipant | RemoteParticipant
@@ -49,11 +51,12 @@ def independent_calls() -> Iterator[None]:
             client.post("/stock/apple/reservations")
             client.post("/stock/pear/reservations")
 
-    They still commit or abort with the transaction. coordlib cannot verify the declaration: if each call picks the next free
-    seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
+    They still commit or abort with the transaction. coordlib cannot verify the declaration: if each call picks the next
+    free seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
 
-    The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. In a callee, it also means
-    that the calls are independent of the handler's own database work. Use a plain `with` in asynchronous code too.
+    The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. In a callee, it
+    also means that the calls are independent of the handler's own database work. Use a plain `with` in asynchronous
+    code too.
 
     .. versionadded:: 0.2
     """
@@ -103,7 +106,8 @@ class CallHistory:
 
     def explain_missed_write(self, own: Collection[LocalParticipant] = ()) -> str:
         """
-        Return an error message if the votes so far show that a call cannot see a write that it may need, or "" otherwise.
+        Return an error message if the votes so far show that a call cannot see a write that it may need, or ""
+        otherwise.
 
         Args:
             own: The branches of this process, if it is serving a call itself. They must have voted.

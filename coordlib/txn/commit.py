@@ -1,17 +1,19 @@
 """The initiator's side of a commit or an abort: the order of the steps, and the reaction to each answer.
 
-There are two ways to commit. A transaction commits directly if it has one participant, and no replicated change, guard or
-exported call. Every other transaction is decided in the log::
+There are two ways to commit. A transaction commits directly if it has one participant, and no replicated change, guard
+or exported call. Every other transaction is decided in the log::
 
     directly      the participant commits in one phase, and the log has no entry
     in the log    PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared
 
-A participant that wrote nothing votes READ_ONLY and ends at once. If no participant has prepared, no branch can be in doubt.
-DECIDE then carries no gtid and costs as much as a put, and it is skipped if there is nothing to write or guard.
+A participant that wrote nothing votes READ_ONLY and ends at once. If no participant has prepared, no branch can be in
+doubt. DECIDE then carries no gtid and costs as much as a put, and it is skipped if there is nothing to write or guard.
 
-A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log decides.
+A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log
+decides.
 
-Abort is presumed: the log has no entry for the beginning of a transaction, and none for an abort while its initiator is alive.
+Abort is presumed: the log has no entry for the beginning of a transaction, and none for an abort while its initiator is
+alive.
 
 See `participants` for how a participant performs each step, `locks` for how the locks of a transaction are checked, and
 `recovery` for the work that remains when a participant cannot be reached.
@@ -57,17 +59,12 @@ from coordlib.txn.participants import (
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
-__all__ = [
-    "CommitContext",
-    "Counters",
-    "Unfinished",
-    "abort_gen",
-    "commit_gen",
-    "leave_to_recovery",
-]
+__all__ = ["CommitContext", "Counters", "Unfinished", "abort_gen", "commit_gen", "leave_to_recovery"]
 
 GRACE_MS: Final = 2000
-"""How long to wait for the reply to DECIDE after the transaction's deadline, and then again for the reply to RESOLVE."""
+"""
+How long to wait for the reply to DECIDE after the transaction's deadline, and then again for the reply to RESOLVE.
+"""
 
 ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
@@ -91,7 +88,8 @@ class CommitContext:
     Attributes:
         clock: Returns the process's monotonic time in milliseconds.
         finish_later: Queues unfinished work for recovery. Must neither block nor raise.
-        forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise.
+        forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor
+            raise.
         counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
     """
 
@@ -130,9 +128,7 @@ def _name(tx: TransactionRecord) -> str:
     return f"transaction {text_of(tx.gtid)}" if tx.gtid else "the transaction"
 
 
-def _aborted(
-    tx: TransactionRecord, reason: str, why: str, cause: BaseException | None = None
-) -> TransactionAborted:
+def _aborted(tx: TransactionRecord, reason: str, why: str, cause: BaseException | None = None) -> TransactionAborted:
     kind = TransactionConflict if reason == "conflict" else TransactionAborted
     error = kind(f"{_name(tx)} was aborted ({reason}): {why}", reason=reason, gtid=tx.gtid)
     error.__cause__ = cause
@@ -162,11 +158,14 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
     Raises:
         TransactionAborted: Nothing was changed. `reason` is "vote-no" (see the cause), "deadline", "lock-lost",
             "quota", "resolved" (recovery aborted the transaction first), "doomed" or "no-quorum".
-        TransactionConflict: The transaction was aborted because a value that it had read has changed. It can be retried.
+        TransactionConflict: The transaction was aborted because a value that it had read has changed. It can be
+            retried.
         TransactionOutcomeUnknown: The transaction has either committed or aborted, but no reply arrived in time.
-        HeuristicOutcome: The transaction is committed, but some of its branches were rolled back by hand or have vanished.
+        HeuristicOutcome: The transaction is committed, but some of its branches were rolled back by hand or have
+            vanished.
         VoteMissing: The transaction was aborted, but a callee may have committed independently.
-        ResourceNotTwoPhase: The transaction was aborted because it needs two-phase commit and a participant cannot prepare.
+        ResourceNotTwoPhase: The transaction was aborted because it needs two-phase commit and a participant cannot
+            prepare.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
@@ -177,8 +176,8 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
         raise
     except BaseException as error:
         _count_failure(context, error)
-        # The commit was refused or interrupted, or an adapter has a bug. Nothing can have committed before DECIDE was sent,
-        # so roll back. After that point, only the log knows the outcome.
+        # The commit was refused or interrupted, or an adapter has a bug. Nothing can have committed before DECIDE was
+        # sent, so roll back. After that point, only the log knows the outcome.
         if tx.state in (State.ACTIVE, State.PREPARING):
             try:
                 yield from abort_gen(tx, context)
@@ -232,7 +231,8 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
 
 def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """
-    End a transaction in which a view has raised. Like a callee, it aborts unless it wrote nothing, so a 404 remains a 404.
+    End a transaction in which a view has raised. Like a callee, it aborts unless it wrote nothing, so a 404 remains a
+    404.
 
     Raises:
         TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
@@ -246,8 +246,8 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
     has_voted = tx.state is State.PREPARING
     yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
     why = (
-        f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send that "
-        "response, catch this error in your middleware, or begin the transaction in the view"
+        f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send "
+        "that response, catch this error in your middleware, or begin the transaction in the view"
     )
     raise _aborted(tx, "doomed", why, tx.request_error)
 
@@ -256,9 +256,9 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     """
     Check that the transaction still holds its locks, just before it commits.
 
-    A lock must not pass to its next holder while a branch is unfinished. The DECIDE log entry guarantees this for locks on the
-    deciding shard. Locks on other shards are pinned here, which means that their shard is asked not to grant them again until
-    the prepared branches have finished.
+    A lock must not pass to its next holder while a branch is unfinished. The DECIDE log entry guarantees this for locks
+    on the deciding shard. Locks on other shards are pinned here, which means that their shard is asked not to grant
+    them again until the prepared branches have finished.
 
     Raises:
         TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
@@ -291,8 +291,8 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     context.count("state_only")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # No branch can be in doubt, and a caller that retries gets the reply stored in its session. The entry therefore needs no
-    # gtid, and the log keeps no record of the transaction.
+    # No branch can be in doubt, and a caller that retries gets the reply stored in its session. The entry therefore
+    # needs no gtid, and the log keeps no record of the transaction.
     step = Request(RequestKind.COMMAND, _decide_body(tx, b""), _reply_deadline_ms(tx, context))
     try:
         with context.timed("decide"):
@@ -322,10 +322,9 @@ def _commit_directly_gen(
     deadline_ms = tx.expires_ms + GRACE_MS
     (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
     vote = participant.read_one_phase(outcome)
-    while (
-        vote.is_uncertain and participant.is_remote and context.clock() + RETRY_SECONDS * 1000 < deadline_ms
-    ):
-        # Retrying is safe, because a service answers a repeated call with its earlier reply instead of committing twice.
+    while vote.is_uncertain and participant.is_remote and context.clock() + RETRY_SECONDS * 1000 < deadline_ms:
+        # Retrying is safe, because a service answers a repeated call with its earlier reply instead of committing
+        # twice.
         yield Pause(RETRY_SECONDS)
         (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
         vote = participant.read_one_phase(outcome)
@@ -349,7 +348,8 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     Ask all participants to prepare, in parallel.
 
     Raises:
-        TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled back.
+        TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled
+            back.
     """
     tx.become(State.PREPARING)
     with context.timed("prepare"):
@@ -371,7 +371,9 @@ def _is_partial_commit(error: BaseException) -> bool:
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """Record the decision in the log and finish the branches, once every participant has prepared or voted READ_ONLY."""
+    """
+    Record the decision in the log and finish the branches, once every participant has prepared or voted READ_ONLY.
+    """
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
     yield from _check_locks_gen(tx, context)
@@ -408,9 +410,7 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
     context.count("log_entries")
     deadline_ms = context.clock() + GRACE_MS
     try:
-        reply = yield Request(
-            RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid), deadline_ms, to=ALL_OUTCOMES
-        )
+        reply = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(tx.gtid), deadline_ms, to=ALL_OUTCOMES)
     except CoordError as error:
         tx.become(State.UNKNOWN)
         leave_to_recovery(tx, context)
@@ -517,9 +517,7 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     yield from _report_heuristics_gen(tx, True, heuristics, context)
 
 
-def abort_gen(
-    tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant] = ()
-) -> OpGen[None]:
+def abort_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant] = ()) -> OpGen[None]:
     """
     Roll back an undecided transaction. Participants that fail or are unreachable are left to recovery.
 
@@ -538,9 +536,7 @@ def abort_gen(
 def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Iterable[Participant]) -> OpGen[None]:
     invariant(tx.state is State.ABORTED, "cannot roll back: transaction is %s", tx.state)
     done = list(ended)
-    waiting = [
-        participant for participant in tx.participants if not any(participant is other for other in done)
-    ]
+    waiting = [participant for participant in tx.participants if not any(participant is other for other in done)]
     heuristics: list[tuple[bytes, Finish]] = []
     try:
         if waiting:

@@ -8,15 +8,17 @@ Exporting a transaction with a request, for example over HTTP: the header, the v
            ──DECIDE──▶ the log
            ──COMMIT or ABORT, as to a service──▶ the process that has voted
 
-A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random number,
-which is part of its branches' names. Such a branch commits only if the decision lists it (see `recovery.pending_gen`).
+A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random
+number, which is part of its branches' names. Such a branch commits only if the decision lists it (see
+`recovery.pending_gen`).
 
-On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of the
-sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, which for HTTP is
-only the method. A vote's MAC covers its header, whose nonce ties the vote to one call.
+On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of
+the sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, which for
+HTTP is only the method. A vote's MAC covers its header, whose nonce ties the vote to one call.
 
-Version 0.1 named an HTTP call by its method, path and query, and did not accept `CalleeVote.databases_read`. So that services
-can be upgraded one at a time, a header also has MACs in that form, and a callee that can verify only those omits the field.
+Version 0.1 named an HTTP call by its method, path and query, and did not accept `CalleeVote.databases_read`. So that
+services can be upgraded one at a time, a header also has MACs in that form, and a callee that can verify only those
+omits the field.
 """
 
 from __future__ import annotations
@@ -52,7 +54,11 @@ class CallName(NamedTuple):
 
     @property
     def context(self) -> str:
-        """The text that a header's MAC covers. Its prefix tells the callee that the caller is newer than version 0.1."""
+        """
+        The text that a header's MAC covers.
+
+        Its prefix tells the callee that the caller is newer than version 0.1.
+        """
         return f"2\0{self.signed}"
 
 
@@ -85,7 +91,8 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, *contexts: str) -
     """
     Encode a header or a vote as text, and sign it with each of `keys` for each of `contexts`.
 
-    A context is covered by the signature. For a header it is the name of the call, and for a vote it is the request's header.
+    A context is covered by the signature. For a header it is the name of the call, and for a vote it is the request's
+    header.
     """
     omits_last = isinstance(message, CalleeVote) and not message.databases_read
     body = encode(message[:-1] if omits_last else tuple(message))
@@ -95,21 +102,18 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, *contexts: str) -
 
 def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[Any]:
     """
-    Verify a message that was produced by `seal`, and return its fields. Nothing is decoded until it has been authenticated.
+    Verify a message that was produced by `seal`, and return its fields. Nothing is decoded until it has been
+    authenticated.
 
     Raises:
         AuthenticationError: The message was not signed for this `context` with any of `keys`.
     """
     try:
-        body, macs = (
-            base64.b64decode(part + "=" * (-len(part) % 4), b"-_", True) for part in text.split(".")
-        )
+        body, macs = (base64.b64decode(part + "=" * (-len(part) % 4), b"-_", True) for part in text.split("."))
     except ValueError:
         body = macs = b""
     for expected in [_mac(key, kind, context, body) for key in keys]:
-        if any(
-            hmac.compare_digest(expected, macs[at : at + MAC_SIZE]) for at in range(0, len(macs), MAC_SIZE)
-        ):
+        if any(hmac.compare_digest(expected, macs[at : at + MAC_SIZE]) for at in range(0, len(macs), MAC_SIZE)):
             return list(decode_untrusted(body))
     raise AuthenticationError(
         "the transaction's header is not authentic, so nothing was done. Caller and callee need the same cluster and "
@@ -118,9 +122,7 @@ def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[
 
 
 def _mac(key: MACKey, kind: type, context: str, body: bytes) -> bytes:
-    return key.mac(encode((FORMAT, kind is Header, context.encode(errors="backslashreplace"), body)))[
-        :MAC_SIZE
-    ]
+    return key.mac(encode((FORMAT, kind is Header, context.encode(errors="backslashreplace"), body)))[:MAC_SIZE]
 
 
 async def _nothing() -> None:
@@ -159,9 +161,7 @@ class Callee(RemoteParticipant):
         return _NOTHING
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
-        return self.vote or PrepareResult(
-            error=BranchFailed(f"{self.label} has not answered"), is_uncertain=True
-        )
+        return self.vote or PrepareResult(error=BranchFailed(f"{self.label} has not answered"), is_uncertain=True)
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         if self.vote is None:
@@ -196,8 +196,8 @@ class Listener:
     """
     An empty branch that subscribes a called application (the callee) to the outcome of a transaction.
 
-    It always votes YES. A callee that wrote nothing would otherwise never receive the outcome, which it needs in order to run
-    its hooks and release its locks.
+    It always votes YES. A callee that wrote nothing would otherwise never receive the outcome, which it needs in order
+    to run its hooks and release its locks.
 
     The branch exists only in the callee's memory. Its bqual contains the callee's session, and once that session has
     ended, any process may remove the branch from the log (see `recovery.sweep_gen`).

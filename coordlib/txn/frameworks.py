@@ -1,9 +1,9 @@
 """
 The interface to ORMs, whose connections and sessions outlive a transaction.
 
-Django gives each thread its own connection, which locks, hooks and commits have to take into account. The connections are
-global to the process, so the list of frameworks is global too. A resource adds itself to the list when it is registered, which
-saves the rest of coordlib from importing any framework.
+Django gives each thread its own connection, which locks, hooks and commits have to take into account. The connections
+are global to the process, so the list of frameworks is global too. A resource adds itself to the list when it is
+registered, which saves the rest of coordlib from importing any framework.
 """
 
 from __future__ import annotations
@@ -32,7 +32,11 @@ class OrmSessions(Protocol):
         """Return True if a session has changes that it has not sent to its database."""
 
     def undo_flushes(self) -> None:
-        """Correct the objects that the sessions have saved, because their rows have been rolled back. This does no I/O."""
+        """
+        Correct the objects that the sessions have saved, because their rows have been rolled back.
+
+        This does no I/O.
+        """
 
     def expire_objects(self) -> None:
         """Make the sessions read their objects again on next use, without discarding any work. This does no I/O."""
@@ -46,7 +50,8 @@ class Framework(Protocol):
         """
         Return an error message if it is unsafe to release a lock now, or "" if it is safe.
 
-        It is unsafe while the framework has an open database transaction, because the next holder could read stale rows.
+        It is unsafe while the framework has an open database transaction, because the next holder could read stale
+        rows.
         """
 
     def explain_rollback(self) -> str:
@@ -60,7 +65,9 @@ class Framework(Protocol):
         """Return a context manager for running a commit or rollback hook outside the request's database transaction."""
 
     def around_callback(self) -> AbstractContextManager[None]:
-        """Return a context manager that replaces broken connections and closes old ones, as happens around a request."""
+        """
+        Return a context manager that replaces broken connections and closes old ones, as happens around a request.
+        """
 
     def release_thread(self) -> None:
         """
@@ -75,7 +82,10 @@ frameworks: Final[list[Framework]] = []
 
 @contextmanager
 def like_a_request() -> Iterator[None]:
-    """Manage the frameworks' connections while coordlib calls the application from a thread or task that serves no requests."""
+    """
+    Manage the frameworks' connections while coordlib calls the application from a thread or task that serves no
+    requests.
+    """
     with ExitStack() as stack:
         for framework in frameworks:
             stack.enter_context(framework.around_callback())

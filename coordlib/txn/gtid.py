@@ -86,7 +86,9 @@ def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
 
 
 def mint_ms_of(gtid: bytes) -> int:
-    """Return the time at which `gtid` was created, in milliseconds of transaction time as estimated by the initiator."""
+    """
+    Return the time at which `gtid` was created, in milliseconds of transaction time as estimated by the initiator.
+    """
     return int.from_bytes(gtid[:6], "big")
 
 
@@ -110,7 +112,11 @@ class GtidMinter:
         self._counter = 0
 
     def mint(self, now_ms: int, session: int) -> bytes:
-        """Return a new gtid for `session`. The result is unique even if `now_ms`, which is an estimate, moves backwards."""
+        """
+        Return a new gtid for `session`.
+
+        The result is unique even if `now_ms`, which is an estimate, moves backwards.
+        """
         if now_ms > self._mint_ms:
             self._mint_ms, self._counter = now_ms, 0
         elif self._counter < _COUNTER_MAX:
@@ -232,7 +238,11 @@ def postgresql_gid(cluster: bytes, gtid: bytes, bqual: bytes) -> str:
 
 
 def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None:
-    """Parse the name of a PostgreSQL prepared transaction into (gtid, bqual). Return None if it is not this cluster's."""
+    """
+    Parse the name of a PostgreSQL prepared transaction into (gtid, bqual).
+
+    Return None if it is not this cluster's.
+    """
     parts = gid.split("_")
     if len(parts) != 3 or parts[0] != str(FORMAT_ID):
         return None

@@ -1,17 +1,18 @@
 """
 The journal for services that have no database of their own.
 
-Such a service returns a *redo* when it votes: the bytes that it needs to commit or abort. The journal keeps the redo from
-the vote until the service has finished. It is a resource like a database, so recovery finds prepared branches in it. ::
+Such a service returns a *redo* when it votes: the bytes that it needs to commit or abort. The journal keeps the redo
+from the vote until the service has finished. It is a resource like a database, so recovery finds prepared branches in
+it. ::
 
     record: PREPARED ──▶ COMMITTED ──handler.commit(redo) done──▶ removed
                    └──▶ ABORTED ────handler.abort(redo) done──▶ removed
 
-The outcome is durable before the handler receives it, and the record is removed after the handler has returned. After a crash
-between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
+The outcome is durable before the handler receives it, and the record is removed after the handler has returned. After a
+crash between those steps the handler runs again, so its `commit` and `abort` must be idempotent.
 
-The journal is stored in ``participants.db``, which is a `Database`. The key `id` holds a random number, which is part of the
-branches' names. Each other key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
+The journal is stored in ``participants.db``, which is a `Database`. The key `id` holds a random number, which is part
+of the branches' names. Each other key is CBOR [gtid, bqual], and its value is the `JournalRecord` in CBOR.
 """
 
 from __future__ import annotations
@@ -120,8 +121,8 @@ class MemoryJournal:
 _ID_KEY: Final = b"id"
 _ID_SIZE: Final = 8
 _REMEDY: Final = (
-    "the services of this host have lost their votes. Check the transactions that `coordlib tx in-doubt` shows by hand. Then "
-    "move all files whose names begin like this one out of the directory"
+    "the services of this host have lost their votes. Check the transactions that `coordlib tx in-doubt` shows by "
+    "hand. Then move all files whose names begin like this one out of the directory"
 )
 
 
@@ -177,9 +178,7 @@ class SqliteJournal(MemoryJournal):
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise StorageFailed(
-                f"the journal {self.path} is closed, and another process may have opened it since"
-            )
+            raise StorageFailed(f"the journal {self.path} is closed, and another process may have opened it since")
 
     def close(self) -> None:
         """Close the journal file. It is safe to call this more than once."""
@@ -203,8 +202,8 @@ class Handler(Protocol):
         """
         Reserve the transaction's changes, and return a redo record that describes them.
 
-        The redo record is stored in the journal, and is later passed to `commit` or `abort`. Return None if the transaction
-        changed nothing.
+        The redo record is stored in the journal, and is later passed to `commit` or `abort`. Return None if the
+        transaction changed nothing.
 
         Raises:
             Exception: The service votes NO. The method must not leave anything reserved.
@@ -240,8 +239,8 @@ class JournalResource:
         """
         Replay the journal when the service starts.
 
-        Branches whose outcome is recorded are committed or aborted. For all others, the handler's `restore` is called. Call
-        this before the service accepts any calls.
+        Branches whose outcome is recorded are committed or aborted. For all others, the handler's `restore` is called.
+        Call this before the service accepts any calls.
 
         Raises:
             Exception: The handler or the journal failed. The service must not start.
@@ -274,7 +273,8 @@ class JournalResource:
         key = record.gtid, record.bqual
         with self._lock:
             if key in self._delivering:
-                # Even an idempotent handler may check and then act, so two concurrent calls could apply the change twice.
+                # Even an idempotent handler may check and then act, so two concurrent calls could apply the change
+                # twice.
                 raise BranchBusy(f"service {self.service!r} is finishing this branch on another thread")
             self._delivering.add(key)
         try:
@@ -288,8 +288,7 @@ class JournalResource:
             self.journal.remove(*key)
         except Exception:
             log.exception(
-                "service %r could not finish a decided transaction; its commit() or abort() will be "
-                "called again later",
+                "service %r could not finish a decided transaction; its commit() or abort() will be called again later",
                 self.service,
                 extra={"event": "service.finish-failed"},
             )
@@ -311,7 +310,9 @@ class JournalResource:
         ]
 
     def deadline_ms(self, gtid: bytes, bqual: bytes) -> int | None:
-        """Return a prepared branch's deadline on the cluster's transaction clock, or None if it is not in the journal."""
+        """
+        Return a prepared branch's deadline on the cluster's transaction clock, or None if it is not in the journal.
+        """
         record = self.journal.get(gtid, bqual)
         return None if record is None else record.deadline_ms
 
@@ -331,9 +332,7 @@ class JournalResource:
 class JournalBranch:
     """The branch of a transaction in a service that has no database. `work` is passed to `Handler.prepare`."""
 
-    def __init__(
-        self, resource: JournalResource, gtid: bytes, bqual: bytes, deadline_ms: int, work: object
-    ) -> None:
+    def __init__(self, resource: JournalResource, gtid: bytes, bqual: bytes, deadline_ms: int, work: object) -> None:
         self.resource = resource
         self._journal = resource.journal
         self.bqual = bqual
@@ -346,17 +345,15 @@ class JournalBranch:
         try:
             redo = self.resource.handler.prepare(self._work)
         except Exception as error:
-            log.warning(
-                "%s.prepare raised", self.resource.service, exc_info=True, extra={"event": "service.raised"}
-            )
+            log.warning("%s.prepare raised", self.resource.service, exc_info=True, extra={"event": "service.raised"})
             raise BranchFailed(f"service {self.resource.service!r} refused: {error}") from error
         if redo is None:
             return Vote.READ_ONLY
         if type(redo) is not bytes:
             self.resource.handler.abort(redo)
             raise BranchFailed(
-                f"prepare() of service {self.resource.service!r} returned a {type(redo).__name__}: return bytes for commit() "
-                "and abort(), or None if nothing was changed"
+                f"prepare() of service {self.resource.service!r} returned a {type(redo).__name__}: return bytes for "
+                "commit() and abort(), or None if nothing was changed"
             )
         self._reserved = redo
         name = BranchName.unpack(self.bqual)
@@ -394,6 +391,5 @@ class JournalBranch:
         self._reserved = None
         if finish not in (Finish.DONE, Finish.ALREADY):
             raise BranchHeuristic(
-                finish,
-                f"service {self.resource.service!r} has already finished this branch with the opposite outcome",
+                finish, f"service {self.resource.service!r} has already finished this branch with the opposite outcome"
             )

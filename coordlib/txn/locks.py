@@ -1,16 +1,17 @@
 """
 Checking and pinning a transaction's locks during its commit.
 
-A transaction commits only while it holds its locks, and they pass to another holder only when all its branches have finished.
+A transaction commits only while it holds its locks, and they pass to another holder only when all its branches have
+finished.
 
 * If the lock's shard makes the decision, the decision itself checks the lock as a guard, and pins it.
-* If another shard makes it, or a service holds the lock, `pin_gen` checks and pins the lock once the branches have prepared.
-  The holder's clock is checked after that.
-* If no branch has prepared, as in a direct commit, there is nothing to wait for and so no pin. Unless a decision on its shard
-  checks the lock, only the holder's clock does.
+* If another shard makes it, or a service holds the lock, `pin_gen` checks and pins the lock once the branches have
+  prepared. The holder's clock is checked after that.
+* If no branch has prepared, as in a direct commit, there is nothing to wait for and so no pin. Unless a decision on its
+  shard checks the lock, only the holder's clock does.
 
-A pinned lock is not granted again until the branches have finished (see `machine.locks`). Tracking which locks a transaction
-holds is the job of `api.transactions.locks`.
+A pinned lock is not granted again until the branches have finished (see `machine.locks`). Tracking which locks a
+transaction holds is the job of `api.transactions.locks`.
 """
 
 from __future__ import annotations
@@ -84,10 +85,11 @@ def pin_gen(
 
 def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     """
-    Return the request that reports `branches`, given as (gtid, bqual) pairs, as finished, so that their locks can pass on.
+    Return the request that reports `branches`, given as (gtid, bqual) pairs, as finished, so that their locks can pass
+    on.
 
-    There is no need to wait for it, because the release of the locks follows it in the same session. If that session ends
-    before the request is applied, `recovery.sweep_gen` removes the pins.
+    There is no need to wait for it, because the release of the locks follows it in the same session. If that session
+    ends before the request is applied, `recovery.sweep_gen` removes the pins.
     """
     body = Transactions.forget.encode(branches)
     return Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_HIGHEST)

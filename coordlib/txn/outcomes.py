@@ -3,7 +3,8 @@ Transaction outcomes in a sharded cluster. This module makes all shards appear a
 
 A transaction is decided by the shard that holds its maps, because the decision carries the writes to those maps.
 Databases receive the gtid before that shard is known, so the gtid cannot identify it. A query for an outcome therefore
-goes to all shards. This module defines the destinations of such requests (see `Request.to`), and how their replies are merged.
+goes to all shards. This module defines the destinations of such requests (see `Request.to`), and how their replies are
+merged.
 
 Invariant: a transaction has exactly one outcome, because DECIDE is sent to only one shard. The transaction counts as
 committed if any shard has committed it. It counts as aborted only if DECIDE has failed, or if every shard, including
@@ -57,10 +58,16 @@ ALL_OUTCOMES: Final = AllShards(_outcome, is_final=lambda reply: reply[0] == TxS
 """The destination for `Transactions.state` and `resolve`, which merges the replies into the true outcome."""
 
 ALL_CLOCKS: Final = AllShards(_clocks)
-"""Like `ALL_HIGHEST`, but for `Transactions.clock` only. With several shards, it appends the time of the slowest shard."""
+"""
+Like `ALL_HIGHEST`, but for `Transactions.clock` only.
+
+With several shards, it appends the time of the slowest shard.
+"""
 
 ALL_HIGHEST: Final = AllShards(_highest)
-"""The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes the maximum of each field."""
+"""
+The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes the maximum of each field.
+"""
 
 ALL_JOINED: Final = AllShards(lambda replies: [[row for (rows,) in replies for row in rows]])
 """The destination for `Locks.pinning`, which concatenates the rows of all shards."""

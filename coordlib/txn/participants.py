@@ -13,14 +13,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import ResourceNotTwoPhase
 from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, StepResult, Together
-from coordlib.txn.branches import (
-    Branch,
-    BranchFailed,
-    BranchHeuristic,
-    Finish,
-    Resource,
-    Vote,
-)
+from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, Resource, Vote
 
 __all__ = [
     "RETRY_SECONDS",
@@ -106,9 +99,10 @@ def check_can_prepare(resource: Resource) -> None:
     """Raise ResourceNotTwoPhase if the resource cannot take part in two-phase commit."""
     if not getattr(resource, "can_prepare", True):
         raise ResourceNotTwoPhase(
-            f"resource {resource.name!r} does not support two-phase commit, so it must be alone in its transaction. That "
-            "transaction cannot use other databases, services or HTTP calls, read or write maps, counters or streams, or "
-            "have a guard. Use a separate transaction for those, or a database that can prepare, such as PostgreSQL"
+            f"resource {resource.name!r} does not support two-phase commit, so it must be alone in its transaction. "
+            "That "
+            "transaction cannot use other databases, services or HTTP calls, read or write maps, counters or streams, "
+            "or have a guard. Use a separate transaction for those, or a database that can prepare, such as PostgreSQL"
         )
 
 
@@ -140,10 +134,10 @@ def prepare_all_gen(
     """
     Ask all `participants` to prepare, in parallel, and return each of them with its vote. Missing votes come last.
 
-    If a service's vote is lost, PREPARE is sent again until the deadline, unless another participant has failed. This is safe
-    because every copy has the same sequence number and goes to the same session. The service prepares for the first copy that
-    arrives, answers BUSY in the meantime, and then repeats its vote. PREPARE never begins a branch, so a service that has
-    rolled the branch back or forgotten it cannot vote YES.
+    If a service's vote is lost, PREPARE is sent again until the deadline, unless another participant has failed. This
+    is safe because every copy has the same sequence number and goes to the same session. The service prepares for the
+    first copy that arrives, answers BUSY in the meantime, and then repeats its vote. PREPARE never begins a branch, so
+    a service that has rolled the branch back or forgotten it cannot vote YES.
     """
     received: list[tuple[Participant, PrepareResult]] = []
     voters = list(participants)
@@ -224,9 +218,7 @@ class LocalParticipant:
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
-            return PrepareResult(
-                error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed)
-            )
+            return PrepareResult(error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed))
         if outcome.value is Vote.READ_ONLY:
             return PrepareResult()
         self.prepared = ((self.branch.resource.name, self.node, self.branch.bqual),)
@@ -237,10 +229,9 @@ class LocalParticipant:
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
-            # Any error but BranchFailed means a lost connection or a bug in an adapter, so the branch may have committed.
-            return PrepareResult(
-                error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed)
-            )
+            # Any error but BranchFailed means a lost connection or a bug in an adapter, so the branch may have
+            # committed.
+            return PrepareResult(error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed))
         return PrepareResult()
 
     def finish(self, commit: bool, deadline_ms: int) -> Do:

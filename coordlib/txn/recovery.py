@@ -55,7 +55,11 @@ TELL_MS: Final = 2000
 PAUSE_SECONDS: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 5.0
 ATTEMPTS_MAX: Final = 24
-"""The number of attempts to finish a transaction (about 90 seconds). Services and resource scans recover what is left."""
+"""
+The number of attempts to finish a transaction (about 90 seconds).
+
+Services and resource scans recover what is left.
+"""
 
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
@@ -92,7 +96,9 @@ class Recovery(Protocol):
     def request_timeout_ms(self) -> int: ...
 
     def is_live(self, gtid: bytes) -> bool:
-        """Return True if this process is still working on the transaction, in which case recovery skips its branches."""
+        """
+        Return True if this process is still working on the transaction, in which case recovery skips its branches.
+        """
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
         """Queue the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise."""
@@ -117,9 +123,7 @@ def time_gen(recovery: Recovery) -> OpGen[tuple[int, int, int]]:
     clocks = _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
     now_ms, lifetime_ms, horizon_ms, *slowest = yield from clocks
     if slowest and now_ms - slowest[0] > SHARD_LAG_MS_MAX:
-        yield from _request_gen(
-            RequestKind.COMMAND, Transactions.catch_up.encode(now_ms), recovery, to=ALL_HIGHEST
-        )
+        yield from _request_gen(RequestKind.COMMAND, Transactions.catch_up.encode(now_ms), recovery, to=ALL_HIGHEST)
     return now_ms, lifetime_ms, horizon_ms
 
 
@@ -139,9 +143,7 @@ def outcome_gen(
     Raises:
         CoordError: The cluster is currently unreachable.
     """
-    state = yield from _request_gen(
-        RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES
-    )
+    state = yield from _request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES)
     status, _, _, is_alive, _, _, notes = state
     if status == TxStatus.NONE:
         # Use the time that a new entry would get, because the last entry's time stands still while nothing is written.
@@ -169,9 +171,7 @@ def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
     afterwards was therefore never listed in the decision.
     """
     body = Transactions.state.encode(gtid)
-    status, _, _, _, _, pending, _ = yield from _request_gen(
-        RequestKind.QUERY, body, recovery, to=ALL_OUTCOMES
-    )
+    status, _, _, _, _, pending, _ = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_OUTCOMES)
     return {bqual for _, _, bqual in pending} if status == TxStatus.COMMITTED else None
 
 
@@ -213,9 +213,7 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
         deadline_ms = name.deadline_ms if name is not None and is_callee else None
         if isinstance(resource, JournalResource):
             deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
-        is_committed, why = yield from outcome_gen(
-            branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms
-        )
+        is_committed, why = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
         if is_committed is None:
             in_doubt.append(InDoubt(branch, why))
             continue
@@ -364,8 +362,8 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     """
     Commit or roll back the remaining participants of a transaction, retrying with backoff.
 
-    Return True if all of them have finished. Anything that remains is recovered later: services ask for the outcome, and
-    resource scans find prepared branches.
+    Return True if all of them have finished. Anything that remains is recovered later: services ask for the outcome,
+    and resource scans find prepared branches.
 
     Raises:
         UsageError, FatalError: The node has stopped.
@@ -389,8 +387,8 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     participants = [participant for participant in participants if participant.prepared]
             if participants:
                 participants = yield from _send_outcome_gen(gtid, participants, bool(is_committed), recovery)
-                # Do not retry callees. A callee asks for the outcome itself, and if its process has died, another process of
-                # the same application finishes the branches.
+                # Do not retry callees. A callee asks for the outcome itself, and if its process has died, another
+                # process of the same application finishes the branches.
                 participants = [each for each in participants if not isinstance(each, Callee)]
             if not participants:
                 return True
@@ -403,7 +401,11 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
 
 
 def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[bool | None]:
-    """Abort the transaction if it is undecided. Return whether it committed, or None if the log no longer has the outcome."""
+    """
+    Abort the transaction if it is undecided.
+
+    Return whether it committed, or None if the log no longer has the outcome.
+    """
     status, _, _ = yield from _request_gen(
         RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
     )

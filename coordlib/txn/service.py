@@ -107,7 +107,8 @@ class ServiceCall(NamedTuple):
     deadline_ms: int = 0  # in transaction time
     operation: str = ""
     payload: bytes = b""
-    # True if the call may queue for a thread, because its transaction holds nothing that other calls could be waiting for.
+    # True if the call may queue for a thread, because its transaction holds nothing that other calls could be waiting
+    # for.
     may_wait: bool = False
 
     def request(self, target: int, deadline_ms: int) -> Request:
@@ -158,9 +159,7 @@ def _decode(body: bytes, sizes: tuple[int, ...], kind: str) -> list[Any]:
     except CBORError as error:
         raise RemoteProtocolError(f"malformed {kind}: {error}") from error
     if type(items) is not list or len(items) not in sizes or items[0] != FORMAT:
-        raise RemoteProtocolError(
-            f"a {kind} has another format: use the same version of coordlib on all nodes"
-        )
+        raise RemoteProtocolError(f"a {kind} has another format: use the same version of coordlib on all nodes")
     return items[1:]
 
 
@@ -213,9 +212,7 @@ def decode_error_report(reply: ServiceReply) -> ErrorReport:
 
 
 def _rows(value: Any, *types: type) -> list[Any]:
-    if type(value) is not list or not all(
-        type(row) is list and tuple(map(type, row)) == types for row in value
-    ):
+    if type(value) is not list or not all(type(row) is list and tuple(map(type, row)) == types for row in value):
         raise RemoteProtocolError("malformed reply of a service")
     return value
 
@@ -230,14 +227,7 @@ class RemoteParticipant:
     is_remote = True
 
     def __init__(
-        self,
-        service: str,
-        target: int,
-        gtid: bytes,
-        branch_number: int,
-        deadline_ms: int,
-        *,
-        is_first: bool = False,
+        self, service: str, target: int, gtid: bytes, branch_number: int, deadline_ms: int, *, is_first: bool = False
     ) -> None:
         """
         Create a participant for the replica of `service` whose session is `target`.
@@ -260,9 +250,7 @@ class RemoteParticipant:
 
     def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
         may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
-        call = self._call._replace(
-            verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait
-        )
+        call = self._call._replace(verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait)
         return call.request(self.target, deadline_ms)
 
     def call(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
@@ -275,7 +263,11 @@ class RemoteParticipant:
         return self._step(Verb.CALL, deadline_ms, operation, payload)
 
     def call_again(self, operation: str, payload: bytes, deadline_ms: int) -> Request:
-        """Build a request that repeats the last call after its reply was lost. The service will not run the call twice."""
+        """
+        Build a request that repeats the last call after its reply was lost.
+
+        The service will not run the call twice.
+        """
         return self._step(Verb.CALL, deadline_ms, operation, payload)
 
     def conflict(self, reply: ServiceReply) -> TransactionConflict:

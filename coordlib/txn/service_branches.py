@@ -7,12 +7,13 @@ A *service branch* is one transaction's work in one hosted service, named by (gt
        │        ├─ NO, READ_ONLY ─────────────────────▶ │   a repeated one gets the same reply
        ├─COMMIT_1P, ABORT, timeout ───────────────────▶ ┘
 
-A branch handles one call at a time; other calls get BUSY and are repeated. A prepared branch waits for its outcome without
-a time limit, until it receives the outcome or asks for it (`inquire_gen`). An unprepared branch rolls back at its timeout,
-or when the session of its caller has ended (`check_callers_gen`).
+A branch handles one call at a time; other calls get BUSY and are repeated. A prepared branch waits for its outcome
+without a time limit, until it receives the outcome or asks for it (`inquire_gen`). An unprepared branch rolls back at
+its timeout, or when the session of its caller has ended (`check_callers_gen`).
 
-The callee of an exported transaction has a branch, too. It has no service and one call, and votes at its end (`vote_gen`).
-A branch may call services and callees itself. They are among its participants, and its vote lists their branches.
+The callee of an exported transaction has a branch, too. It has no service and one call, and votes at its end
+(`vote_gen`). A branch may call services and callees itself. They are among its participants, and its vote lists their
+branches.
 
 Invariant: an ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
 forgotten, no transaction that was minted before them may begin here. This needs no clock.
@@ -38,21 +39,8 @@ from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName, session_of
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_request
-from coordlib.txn.participants import (
-    LocalParticipant,
-    Participant,
-    check_can_prepare,
-    finish_all_gen,
-    prepare_all_gen,
-)
-from coordlib.txn.recovery import (
-    Recovery,
-    heuristic_gen,
-    is_alive_gen,
-    is_listening_gen,
-    outcome_gen,
-    pending_gen,
-)
+from coordlib.txn.participants import LocalParticipant, Participant, check_can_prepare, finish_all_gen, prepare_all_gen
+from coordlib.txn.recovery import Recovery, heuristic_gen, is_alive_gen, is_listening_gen, outcome_gen, pending_gen
 from coordlib.txn.service import (
     EXECUTION_MIN,
     REPORT_DATABASES,
@@ -95,7 +83,8 @@ class ServiceBranch(Work):
 
     Attributes:
         execution: A random number if the initiator did not call the branch directly, and otherwise 0. See `BranchName`.
-        callers: The sessions that a service's branch waits for: the initiator's, and that of the process that called it.
+        callers: The sessions that a service's branch waits for: the initiator's, and that of the process that called
+            it.
         is_busy: Whether one of the branch's calls is running.
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
@@ -139,9 +128,7 @@ class ServiceBranch(Work):
         # The initiator's own branches have numbers up to 64. Each service has eight numbers above.
         number = 64 + (self.key[1] * 8 + self._branch_count) % 192
         self._branch_count += 1
-        name = BranchName(
-            resource_tag, self.node_tag, number, execution=self.execution, deadline_ms=self.deadline_ms
-        )
+        name = BranchName(resource_tag, self.node_tag, number, execution=self.execution, deadline_ms=self.deadline_ms)
         return name.pack()
 
     def enlist(self, branch: Branch) -> None:
@@ -196,14 +183,14 @@ class ServiceBranches:
         self._report_error = report_error
         self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
-        self.ending: set[Key] = (
-            set()
-        )  # the branches that are no longer live, but whose hooks may still be running
+        self.ending: set[Key] = set()  # the branches that are no longer live, but whose hooks may still be running
         self._ended: OrderedDict[Key, _Ended] = OrderedDict()
         self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
 
     def is_live(self, gtid: bytes) -> bool:
-        """Return True if a branch here is still waiting for this transaction's outcome, so that recovery can skip it."""
+        """
+        Return True if a branch here is still waiting for this transaction's outcome, so that recovery can skip it.
+        """
         # The lock is not taken, because the node thread also calls this.
         return any(branch.gtid == gtid and branch.decision is None for branch in self.live.copy().values())
 
@@ -219,9 +206,7 @@ class ServiceBranches:
 
     # -- calls
 
-    def handle_gen(
-        self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0
-    ) -> OpGen[ServiceReply]:
+    def handle_gen(self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0) -> OpGen[ServiceReply]:
         """
         Process a message to a service and return the reply. Errors from handlers and resources are turned into replies.
 
@@ -263,7 +248,11 @@ class ServiceBranches:
         return reply
 
     def add(self, branch: ServiceBranch) -> None:
-        """Register the branch of an incoming request. It stays marked as busy until `vote_gen` or `give_up` is called."""
+        """
+        Register the branch of an incoming request.
+
+        It stays marked as busy until `vote_gen` or `give_up` is called.
+        """
         branch.is_busy = True
         with self._lock:
             self.live[branch.key] = branch
@@ -297,13 +286,21 @@ class ServiceBranches:
             self.give_up(branch)
 
     def give_up(self, branch: ServiceBranch) -> None:
-        """Record that the incoming request has finished using `branch`. If the branch has not voted, it is rolled back soon."""
+        """
+        Record that the incoming request has finished using `branch`.
+
+        If the branch has not voted, it is rolled back soon.
+        """
         if branch.state is BranchState.ACTIVE:
             branch.expires_ms = 0
         branch.is_busy = False
 
     def _begin(self, call: ServiceCall, budget_ms: int, caller: int) -> ServiceBranch | ServiceReply:
-        """Find or create the branch for `call` and mark it as busy. Return a reply instead if there is nothing to run."""
+        """
+        Find or create the branch for `call` and mark it as busy.
+
+        Return a reply instead if there is nothing to run.
+        """
         key = (call.gtid, call.branch_number)
         with self._lock:
             ended = self._ended.get(key)
@@ -444,9 +441,7 @@ class ServiceBranches:
     def _finish_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[ServiceReply]:
         """Commit or roll back the branch according to the decision, and return the reply for the initiator."""
         invariant(branch.decision in (None, commit), "a service branch was told two outcomes")
-        invariant(
-            not commit or branch.state is BranchState.PREPARED, "cannot commit: the branch has not prepared"
-        )
+        invariant(not commit or branch.state is BranchState.PREPARED, "cannot commit: the branch has not prepared")
         branch.decision = commit
         waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit)
         payload = [finished, [[bqual, finish.value] for bqual, finish in heuristics]]
@@ -460,9 +455,7 @@ class ServiceBranches:
         yield from self._end_with_hooks_gen(branch, commit, reply)
         return reply
 
-    def _end_with_hooks_gen(
-        self, branch: ServiceBranch, is_committed: bool | None, reply: ServiceReply
-    ) -> OpGen[None]:
+    def _end_with_hooks_gen(self, branch: ServiceBranch, is_committed: bool | None, reply: ServiceReply) -> OpGen[None]:
         """End a branch, and then run the application's hooks. `is_committed` is None if the outcome is unknown."""
         self.ending.add(branch.key)
         try:
@@ -503,7 +496,9 @@ class ServiceBranches:
     # -- background work
 
     def callers_to_check(self) -> set[int]:
-        """Return the sessions for which unprepared branches have been waiting for `CHECK_CALLERS_AFTER_MS` or longer."""
+        """
+        Return the sessions for which unprepared branches have been waiting for `CHECK_CALLERS_AFTER_MS` or longer.
+        """
         now = self._recovery.clock()
         with self._lock:
             return {
@@ -517,11 +512,12 @@ class ServiceBranches:
 
     def check_callers_gen(self, sessions: set[int]) -> OpGen[bool]:
         """
-        Find out which of `sessions` have ended, and mark their unprepared branches for rollback. Return True if any has ended.
+        Find out which of `sessions` have ended, and mark their unprepared branches for rollback. Return True if any has
+        ended.
 
-        A marked branch is returned by `due`, or is rolled back when its running call returns. This is safe even if the caller
-        is still running: a branch that has not voted has promised nothing, and from now on it can only vote NO. A branch that
-        is already preparing ignores the mark, and waits for the outcome as usual.
+        A marked branch is returned by `due`, or is rolled back when its running call returns. This is safe even if the
+        caller is still running: a branch that has not voted has promised nothing, and from now on it can only vote NO.
+        A branch that is already preparing ignores the mark, and waits for the outcome as usual.
 
         The branches are not marked as busy, so that a slow query delays neither their calls nor their timeouts.
         """
@@ -571,17 +567,13 @@ class ServiceBranches:
             if is_committed and (branch.execution or any(each.is_remote for each in branch.participants)):
                 pending = yield from pending_gen(branch.gtid, self._recovery)
                 if pending is not None:
-                    listed = [
-                        each for each in branch.participants if pending & {key[2] for key in each.prepared}
-                    ]
+                    listed = [each for each in branch.participants if pending & {key[2] for key in each.prepared}]
                     if not listed and branch.execution and branch.decision is None:
                         yield from self._end_unlisted_gen(branch)
                         return
-                    # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
-                    # process has died.
-                    branch.participants = [
-                        each for each in branch.participants if each in listed or not each.is_remote
-                    ]
+                    # Drop remote participants that are no longer pending. They have finished, and cannot confirm that
+                    # if their process has died.
+                    branch.participants = [each for each in branch.participants if each in listed or not each.is_remote]
             reply = yield from self._finish_gen(branch, is_committed)
             finished, heuristics = reply.payload
             if is_committed:
@@ -592,12 +584,14 @@ class ServiceBranches:
             branch.is_busy = False
 
     def _ask_gen(self, branch: ServiceBranch) -> OpGen[bool | None]:
-        """Ask the log whether the branch's transaction has committed. Return None if the outcome is currently unknown."""
+        """
+        Ask the log whether the branch's transaction has committed.
+
+        Return None if the outcome is currently unknown.
+        """
         _, _, bqual = branch.participants[0].prepared[0]
         try:
-            is_committed, _ = yield from outcome_gen(
-                branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms
-            )
+            is_committed, _ = yield from outcome_gen(branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms)
         except CoordError:
             return None  # the cluster cannot be reached now
         return is_committed

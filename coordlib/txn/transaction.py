@@ -53,9 +53,7 @@ class State(Enum):
 
 
 _TRANSITIONS: Final[dict[State, frozenset[State]]] = {
-    State.ACTIVE: frozenset(
-        (State.PREPARING, State.ONE_PHASE, State.DECIDING, State.COMMITTED, State.ABORTED)
-    ),
+    State.ACTIVE: frozenset((State.PREPARING, State.ONE_PHASE, State.DECIDING, State.COMMITTED, State.ABORTED)),
     State.PREPARING: frozenset((State.DECIDING, State.COMMITTED, State.ABORTED)),
     State.ONE_PHASE: frozenset((State.DECIDING, State.COMMITTED, State.ABORTED, State.UNKNOWN)),
     State.DECIDING: frozenset((State.COMMITTED, State.ABORTED, State.UNKNOWN)),
@@ -81,7 +79,11 @@ class StateChange(NamedTuple):
 
     @property
     def is_needed(self) -> bool:
-        """True if there is anything to check or write. A transaction with participants then cannot commit in one phase."""
+        """
+        True if there is anything to check or write.
+
+        A transaction with participants then cannot commit in one phase.
+        """
         return bool(self.guards or self.conditions or self.writes)
 
     @property
@@ -103,12 +105,14 @@ class Work(ABC):
     Attributes:
         gtid: The global id of the transaction.
         node, node_tag: The name under which the decision lists this process, and the short form of that name.
-        deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it began.
+        deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it
+            began.
         expires_ms: The same deadline on this process's monotonic clock.
         participants: The database branches, and the services and callees that have been called.
         services: The participants that are services, by name.
         calls: The calls that have been made, for detecting one that has missed the writes of another.
-        calls_in_progress: A marker for each service that is being called, because calls to one service must not overlap.
+        calls_in_progress: A marker for each service that is being called, because calls to one service must not
+            overlap.
         advisory_locks: The session-level database locks that the application has used.
         doomed: The reason why the transaction cannot commit, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
@@ -147,7 +151,9 @@ class Work(ABC):
 
     @abstractmethod
     def check_can_enlist(self, resource: Resource) -> None:
-        """Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource does not support it."""
+        """
+        Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource does not support it.
+        """
 
     @abstractmethod
     def enlist(self, branch: Branch) -> None:
@@ -166,9 +172,7 @@ class Work(ABC):
     def abort_later(self, reason: str, why: str) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
         self.doom(why)
-        return TransactionAborted(
-            f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid
-        )
+        return TransactionAborted(f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid)
 
 
 class TransactionRecord(Work):

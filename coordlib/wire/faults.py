@@ -30,7 +30,11 @@ class MalformedFrame(RemoteProtocolError):
 
 
 class MalformedMessage(RemoteProtocolError):
-    """An *authenticated* peer sent an invalid message. This is serious, because the peer has a bug or is compromised."""
+    """
+    An *authenticated* peer sent an invalid message.
+
+    This is serious, because the peer has a bug or is compromised.
+    """
 
     code = "malformed-authenticated"
 
@@ -54,7 +58,9 @@ class ReplayedFrame(RemoteProtocolError):
 
 
 class SealBroken(AuthenticationError):
-    """A frame failed authentication, because it was modified or was sealed for another cluster, receiver or incarnation."""
+    """
+    A frame failed authentication, because it was modified or was sealed for another cluster, receiver or incarnation.
+    """
 
     code = "auth-failed"
 

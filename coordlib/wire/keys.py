@@ -4,9 +4,9 @@ Derivation of all keys, including client keys, from the cluster secret.
 The secret authenticates *the cluster*: any holder of it can pose as any node. It must be random, because anyone who
 has recorded one handshake can test guesses offline, and would soon find a secret that a person had chosen.
 
-A *client key* is restricted. Its handshake keys are derived from the secret and from its claims: a name, a role and an expiry
-date. The holder states the claims in its HELLO, and the member derives the same keys again. So members store nothing, and a
-holder that changes its claims no longer has the matching keys.
+A *client key* is restricted. Its handshake keys are derived from the secret and from its claims: a name, a role and an
+expiry date. The holder states the claims in its HELLO, and the member derives the same keys again. So members store
+nothing, and a holder that changes its claims no longer has the matching keys.
 
 The keys are derived as follows. Changing a label or a parameter makes new nodes incompatible with old nodes::
 
@@ -94,9 +94,7 @@ def shared_secret(private: bytes, peer_public: bytes) -> bytes:
     """
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-    return X25519PrivateKey.from_private_bytes(private).exchange(
-        X25519PublicKey.from_public_bytes(peer_public)
-    )
+    return X25519PrivateKey.from_private_bytes(private).exchange(X25519PublicKey.from_public_bytes(peer_public))
 
 
 def load_cryptography() -> None:
@@ -131,7 +129,11 @@ class Claims(NamedTuple):
 
     @classmethod
     def unpack(cls, data: bytes) -> Claims:
-        """Decode claims that were encoded with `pack`. Raise `MalformedFrame` if they are not valid for a client key."""
+        """
+        Decode claims that were encoded with `pack`.
+
+        Raise `MalformedFrame` if they are not valid for a client key.
+        """
         match = _CLAIMS.fullmatch(data)
         if match is None:
             raise MalformedFrame("the claims of a client key are invalid")
@@ -164,9 +166,7 @@ class CurveKeys(NamedTuple):
     client_secret: bytes
 
     def __repr__(self) -> str:
-        return (
-            f"CurveKeys(server_public={self.server_public.hex()}, client_public={self.client_public.hex()})"
-        )
+        return f"CurveKeys(server_public={self.server_public.hex()}, client_public={self.client_public.hex()})"
 
 
 class _Delegated(NamedTuple):
@@ -291,9 +291,7 @@ class ClusterKeys:
         self._is_wiped = False
 
     @classmethod
-    def from_secrets(
-        cls, secrets: Sequence[str | bytes], cluster_name: str, *, is_client: bool = False
-    ) -> ClusterKeys:
+    def from_secrets(cls, secrets: Sequence[str | bytes], cluster_name: str, *, is_client: bool = False) -> ClusterKeys:
         """
         Derive a cluster's keys from its secrets. If `is_client` is true, client keys are accepted in place of secrets.
 
@@ -310,9 +308,7 @@ class ClusterKeys:
             )
         epochs = [_read_keys(secret, cluster_name) for secret in secrets]
         if len({epoch.claims and epoch.claims.role for epoch in epochs}) > 1:
-            raise ConfigError(
-                "secret: give only secrets, only client keys or only read-only keys, not a mixture"
-            )
+            raise ConfigError("secret: give only secrets, only client keys or only read-only keys, not a mixture")
         if (claims := epochs[0].claims) is not None and not is_client:
             raise ConfigError(
                 f"secret: {claims.name!r} is a client key, but this needs the cluster secret. A client key works with "
@@ -334,7 +330,11 @@ class ClusterKeys:
 
     @property
     def curve(self) -> tuple[CurveKeys, ...]:
-        """The transport's key pairs for each secret. Outgoing connections use the first set, and incoming ones may use any."""
+        """
+        The transport's key pairs for each secret.
+
+        Outgoing connections use the first set, and incoming ones may use any.
+        """
         self._ensure_usable()
         return tuple(epoch.curve for epoch in self.epochs)
 
@@ -380,8 +380,8 @@ def _read_keys(secret: str | bytes, cluster: str) -> EpochKeys:
     material = _from_base64(text.removeprefix(SECRET_PREFIX))
     if len(material) != SECRET_SIZE:
         raise ConfigError(
-            f"secret: begins with {SECRET_PREFIX!r} but is damaged: was it copied completely? `coordlib keys new` makes "
-            "a new one"
+            f"secret: begins with {SECRET_PREFIX!r} but is damaged: was it copied completely? `coordlib keys new` "
+            "makes a new one"
         )
     return EpochKeys(material, cluster)
 

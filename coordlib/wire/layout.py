@@ -6,8 +6,9 @@ CBOR (RFC 8949) allows several encodings of a value. We use only one for each ty
     bool           f4 or f5                    str     7a, 4 bytes of length, the content in UTF-8
     record         80 + the number of fields   array   9a, 4 bytes of length, the elements
 
-So a record consists of a few *runs* of known size, each followed by content of variable size. `struct` converts all values of
-a run in one call. The heads are kept apart in a template, which is added when writing and subtracted when reading::
+So a record consists of a few *runs* of known size, each followed by content of variable size. `struct` converts all
+values of a run in one call. The heads are kept apart in a template, which is added when writing and subtracted when
+reading::
 
     Reply(request_id=7, status=0, body=b"ok")
 
@@ -15,8 +16,8 @@ a run in one call. The heads are kept apart in a template, which is added when w
     values       00 00 0000000000000007 00 0000000000000000 00 00000002    followed by "ok"
     fixed bits   ff ff 8000000000000000 ff 8000000000000000 ff 00000000
 
-A run is valid if none of its fixed bits differs from the template. This one comparison checks the type of every field, the
-range of every integer, and that the input is not truncated.
+A run is valid if none of its fixed bits differs from the template. This one comparison checks the type of every field,
+the range of every integer, and that the input is not truncated.
 """
 
 from __future__ import annotations
@@ -59,11 +60,7 @@ def _length_slot(head: int) -> _Slot:
 
 
 _BOOL_SLOT: Final = _Slot("?", b"\xf4", b"\xfe")
-_LENGTH_SLOTS: Final[dict[type, _Slot]] = {
-    bytes: _length_slot(0x5A),
-    str: _length_slot(0x7A),
-    list: _length_slot(0x9A),
-}
+_LENGTH_SLOTS: Final[dict[type, _Slot]] = {bytes: _length_slot(0x5A), str: _length_slot(0x7A), list: _length_slot(0x9A)}
 
 
 class _Content:
@@ -115,9 +112,7 @@ class RecordLayout:
         has_head: False if the caller reads and writes the CBOR array head of each record.
     """
 
-    def __init__(
-        self, name: str, cls: type[Any] | None, fields: Sequence[_Slot | _Content], *, has_head: bool
-    ) -> None:
+    def __init__(self, name: str, cls: type[Any] | None, fields: Sequence[_Slot | _Content], *, has_head: bool) -> None:
         self._name = name
         self._cls = cls
         self._runs: list[_Run] = []
@@ -219,9 +214,7 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
         return _int_slot(limits.get((owner, name), INT_MAX))
     if hint is str or hint is bytes:
         is_element = name.endswith("[]")
-        return _Content(
-            where, hint, limits.get((owner, name), NAME_MAX) if is_element else limits[owner, name]
-        )
+        return _Content(where, hint, limits.get((owner, name), NAME_MAX) if is_element else limits[owner, name])
     if get_origin(hint) is tuple and parts[-1] is Ellipsis:
         array = _Content(where, list, limits[owner, name])
         element = _field(owner, f"{name}[]", parts[0], limits)
@@ -232,9 +225,7 @@ def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Co
         return array
     record = _Content(where, tuple, 0)
     if get_origin(hint) is tuple:
-        record.layout = RecordLayout(
-            where, tuple, [_field(owner, name, part, limits) for part in parts], has_head=True
-        )
+        record.layout = RecordLayout(where, tuple, [_field(owner, name, part, limits) for part in parts], has_head=True)
     elif hasattr(hint, "_fields"):
         record.layout = layout_of(hint, limits)
     else:

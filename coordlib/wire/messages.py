@@ -208,7 +208,8 @@ class Announce(NamedTuple):
     last_index: int  # highest position that the sender's log has reached, even if it was truncated since
     last_term: int
     known_disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) as known to the sender; b"" if unknown
-    # The last log entry that the *receiver* has acknowledged to the sender as durable. Both fields are 0 if there is none.
+    # The last log entry that the *receiver* has acknowledged to the sender as durable. Both fields are 0 if there is
+    # none.
     remembered_term: int
     remembered_index: int
     wants_answer: bool  # the sender has not received the receiver's announcement yet
@@ -279,7 +280,11 @@ class MemberStatus(NamedTuple):
 
 
 class SnapshotChunk(NamedTuple):
-    """A message carrying up to 256 KiB of a snapshot file. Chunks are sent in order, through the queue for bulk data."""
+    """
+    A message carrying up to 256 KiB of a snapshot file.
+
+    Chunks are sent in order, through the queue for bulk data.
+    """
 
     term: int
     meta: SnapshotMeta

@@ -20,7 +20,11 @@ PEERS_MAX: Final = 1024
 
 
 class Quarantine:
-    """A tracker that temporarily blocks peers after repeated authentication failures. A *peer* is any identifying string."""
+    """
+    A tracker that temporarily blocks peers after repeated authentication failures.
+
+    A *peer* is any identifying string.
+    """
 
     __slots__ = ("_failures", "_until_ms")
 

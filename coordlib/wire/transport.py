@@ -257,9 +257,7 @@ def find_transport(name: str) -> TransportFactory:
         return cast(TransportFactory, attrgetter(attribute)(import_module(module)))
     except (ImportError, AttributeError) as exc:
         raise TransportNotFound(
-            f"transport {name!r} ({module}:{attribute}) cannot be imported: {exc}",
-            name=name,
-            installed=installed(),
+            f"transport {name!r} ({module}:{attribute}) cannot be imported: {exc}", name=name, installed=installed()
         ) from exc
 
 

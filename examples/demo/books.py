@@ -118,7 +118,5 @@ def audit(
         "Transactions: each order is in both books and in the map, or nowhere.": partial,
         "Durability: each order that was confirmed exists, and none that was refused.": untrue,
         "Locks: each account adds up, so no update was lost.": unbalanced,
-        "Ids: no two orders have the same id.": [
-            f"{order} came {n} times" for order, n in ids.items() if n > 1
-        ],
+        "Ids: no two orders have the same id.": [f"{order} came {n} times" for order, n in ids.items() if n > 1],
     }

@@ -114,9 +114,7 @@ class Deployment(ExitStack):
             self._variables["COORDLIB_LOG"] = etcd.url
         self.callback(lambda: self.kill(*self.running))
         self.start(*HOSTS, *SERVICES)
-        client = coordlib.connect(
-            list(endpoints.values()), cluster="demo", secret=secret, request_timeout=WAIT_SECONDS
-        )
+        client = coordlib.connect(list(endpoints.values()), cluster="demo", secret=secret, request_timeout=WAIT_SECONDS)
         self.callback(client.close, timeout=0)
         client.start()
         self.client = client

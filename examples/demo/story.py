@@ -26,8 +26,7 @@ BOLD, RED, GREEN = "1", "1;31", "32"  # ANSI style codes
 def say(text: str, style: str = "", *, indent: str = "   ") -> None:
     """Print a message, wrapped at `COLUMNS` characters."""
     lines = "\n".join(
-        textwrap.fill(line, COLUMNS, initial_indent=indent, subsequent_indent="   ")
-        for line in text.split("\n")
+        textwrap.fill(line, COLUMNS, initial_indent=indent, subsequent_indent="   ") for line in text.split("\n")
     )
     has_colour = style and sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     if sys.stdout.isatty():
@@ -110,9 +109,7 @@ class Story:
         victim, members = self._leader(), self._deployment.client.members
         self._kill(victim)
         shutil.rmtree(self._deployment.directory / victim)
-        until(
-            lambda: all(each.is_up != (each.name == victim) for each in members.list()), "two members are up"
-        )
+        until(lambda: all(each.is_up != (each.name == victim) for each in members.list()), "two members are up")
         members.replace(victim, timeout=WAIT_SECONDS)
         say(f"Its directory is deleted. An operator runs: coordlib members replace {victim}")
         self._deployment.start(victim)
@@ -120,9 +117,7 @@ class Story:
         say(f"{victim} has copied everything to an empty directory, and votes again.", GREEN)
 
     def _audit(self) -> bool:
-        self._chapter(
-            "The audit reads the books directly, and compares them with what the customers were told."
-        )
+        self._chapter("The audit reads the books directly, and compares them with what the customers were told.")
         self._await_prepared(0)
         books = {service: book.entries() for service, book in self._deployment.books.items()}
         findings = audit(self._receipts, dict(self._deployment.client.map("orders").items()), books)
@@ -149,9 +144,7 @@ class Story:
         """Submit an order to `host`, print it, and return its id."""
         order = self._send(host, wish)
         customer, item, count, *_ = wish.split()
-        say(
-            f"{host}, order {order}: {customer.title()} wants {count} {item} for ${int(count) * PRICES[item]}."
-        )
+        say(f"{host}, order {order}: {customer.title()} wants {count} {item} for ${int(count) * PRICES[item]}.")
         return order
 
     def _begin_and_pause(self, host: str, wish: str) -> int:

@@ -41,9 +41,7 @@ class Program:
         log: The file for the program's output. By default, it shares the output of this process.
     """
 
-    def __init__(
-        self, command: str, port: int, variables: Mapping[str, str], log: Path | None = None
-    ) -> None:
+    def __init__(self, command: str, port: int, variables: Mapping[str, str], log: Path | None = None) -> None:
         self.port = port
         self.url = f"http://127.0.0.1:{port}"
         self._command = command.format(port=port)
@@ -101,11 +99,7 @@ def database_server() -> PostgreSQLServer:
 
 
 def database_variables(server: PostgreSQLServer) -> dict[str, str]:
-    return {
-        "PGHOST": str(server.directory),
-        "PGUSER": "coordlib",
-        "DJANGO_SETTINGS_MODULE": "shop.inventory.settings",
-    }
+    return {"PGHOST": str(server.directory), "PGUSER": "coordlib", "DJANGO_SETTINGS_MODULE": "shop.inventory.settings"}
 
 
 def create_databases(server: PostgreSQLServer, stock: Mapping[str, int]) -> None:

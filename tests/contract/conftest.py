@@ -4,14 +4,18 @@ The contract suite: each test of the public API is written once, and runs in eac
 A cell is a face (threads or asyncio) and a backend (local, members, etcd or shards: see `backends.py`).
 
 - `def test_...(cluster)` runs in all eight cells. For asyncio, see `asyncio_face.py`.
-- `async def test_...(cluster)` is about tasks, for example their cancellation. It runs on all backends with an `AsyncCluster`.
-- `@pytest.mark.threads_only("why")` is about what only `Cluster` has, for example signals. It runs on all backends, too.
-- `@pytest.mark.refused_on("shards")` uses a feature that this backend lacks. There it must end with the words of `REFUSALS`.
-- `@pytest.mark.sends_nothing` checks what a handle does by itself, such as refusing arguments. It runs on `local()` alone.
+- `async def test_...(cluster)` is about tasks, for example their cancellation. It runs on all backends with an
+  `AsyncCluster`.
+- `@pytest.mark.threads_only("why")` is about what only `Cluster` has, for example signals. It runs on all backends,
+  too.
+- `@pytest.mark.refused_on("shards")` uses a feature that this backend lacks. There it must end with the words of
+  `REFUSALS`.
+- `@pytest.mark.sends_nothing` checks what a handle does by itself, such as refusing arguments. It runs on `local()`
+  alone.
 - A test without `cluster` makes its own clusters, processes or simulation, and runs once.
 
-`--cells all` runs every cell, and `--cells etcd` those of one backend. The default runs each test in its first cell, and a
-fixed sample of the others. `--cells rest` runs exactly what the default leaves out.
+`--cells all` runs every cell, and `--cells etcd` those of one backend. The default runs each test in its first cell,
+and a fixed sample of the others. `--cells rest` runs exactly what the default leaves out.
 """
 
 from __future__ import annotations
@@ -28,9 +32,7 @@ import coordlib
 from tests.support.backends import BACKENDS
 from tests.support.blocking_adapter import Face
 
-REFUSALS = {
-    "shards": "cannot be used in one atomic step: this cluster has shards",
-}
+REFUSALS = {"shards": "cannot be used in one atomic step: this cluster has shards"}
 SAMPLE_ONE_IN = 40
 FACE = pytest.StashKey[Face]()
 

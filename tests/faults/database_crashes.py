@@ -1,18 +1,22 @@
 """
-Crash and freeze real databases under transactions: `python -m tests.faults.database_crashes`, or `make database-crashes`.
+Crash and freeze real databases under transactions: `python -m tests.faults.database_crashes`, or
+`make database-crashes`.
 
-Every supported driver writes numbered rows to PostgreSQL or MariaDB, alone (one phase), with a map, or with the other database.
-Other clients write at the same time, so that a restarted PostgreSQL reuses transaction numbers. A server is killed with SIGKILL
-as soon as it is seen running a chosen statement, such as PREPARE or COMMIT. Sometimes it is frozen with SIGSTOP instead.
+Every supported driver writes numbered rows to PostgreSQL or MariaDB, alone (one phase), with a map, or with the other
+database. Other clients write at the same time, so that a restarted PostgreSQL reuses transaction numbers. A server is
+killed with SIGKILL as soon as it is seen running a chosen statement, such as PREPARE or COMMIT. Sometimes it is frozen
+with SIGSTOP instead.
 
 The checks:
 
-* A confirmed transaction is in all of its stores, an aborted one in none, and one with an unknown outcome in all or none.
+* A confirmed transaction is in all of its stores, an aborted one in none, and one with an unknown outcome in all or
+  none.
 * No heuristic outcome is reported, because no branch is ended by hand. In the end, nothing is prepared or pending.
 * While a server is frozen, every transaction still ends in time.
 * After each fault, every driver commits again, and gets the lock that its earlier transactions held.
 
-SIGKILL loses whatever the server has not yet handed to the operating system. The loss of the machine itself is not covered.
+SIGKILL loses whatever the server has not yet handed to the operating system. The loss of the machine itself is not
+covered.
 """
 
 from __future__ import annotations
@@ -50,7 +54,9 @@ from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQL
 
 TIMEOUT_SECONDS: Final = 3
 FROZEN_SECONDS_MAX: Final = TIMEOUT_SECONDS + 2 + 5 + 5
-"""The longest that a transaction may take: its timeout, the watchdog's grace, one attempt to roll back, and some slack."""
+"""
+The longest that a transaction may take: its timeout, the watchdog's grace, one attempt to roll back, and some slack.
+"""
 
 RECOVERY_SECONDS_MAX: Final = 60
 AIM_SECONDS_MAX: Final = 5
@@ -233,9 +239,7 @@ class Rig:
         self._is_settled, tasks_exist = threading.Event(), threading.Event()
         stack.callback(self._is_settled.set)
         self._task_stats: Callable[[], dict[str, Any]]
-        self._loop = threading.Thread(
-            target=asyncio.run, args=[self._run_tasks(postgresql, tasks_exist)], daemon=True
-        )
+        self._loop = threading.Thread(target=asyncio.run, args=[self._run_tasks(postgresql, tasks_exist)], daemon=True)
         self._loop.start()
         tasks_exist.wait()
 
@@ -284,9 +288,7 @@ class Rig:
             *plain,
             Writer("SQLAlchemy on psycopg", first, with_sqlalchemy(_url(postgresql, "psycopg"))),
             Writer("SQLAlchemy on psycopg2", first, with_sqlalchemy(_url(postgresql, "psycopg2"))),
-            Writer(
-                "SQLAlchemy on PyMySQL", second, with_sqlalchemy("mariadb+pymysql://", connect_args=options)
-            ),
+            Writer("SQLAlchemy on PyMySQL", second, with_sqlalchemy("mariadb+pymysql://", connect_args=options)),
             Writer(f"Django on {connections['default'].Database.__name__}", first, with_django("default")),
             Writer("Django on PyMySQL", second, with_django("mariadb")),
         ]
@@ -401,9 +403,7 @@ class Rig:
 
         def unfinished() -> str:
             prepared = [row for database in self._databases for row in database.ask(database.list_prepared)]
-            return (
-                f"prepared: {prepared}, pending: {counts('pending')}" if prepared or counts("pending") else ""
-            )
+            return f"prepared: {prepared}, pending: {counts('pending')}" if prepared or counts("pending") else ""
 
         wait_until(lambda: not unfinished(), RECOVERY_SECONDS_MAX, unfinished)
         found = [f"{counts('heuristics')} heuristic outcomes were recorded"] if counts("heuristics") else []

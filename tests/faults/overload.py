@@ -1,9 +1,10 @@
 """
 Overload three members with each kind of work, from one client and from fifty, beside a bystander that holds a lock.
 
-Each run first measures the peak throughput at a moderate concurrency, and then offers ten times that rate. It fails if a
-member needs 256 MB, the term changes, the bystander loses its lock or gets an error, or the throughput falls below 80 % of
-the peak. Arrivals are delayed while thousands of calls are outstanding, because clients have limited memory too. Linux only.
+Each run first measures the peak throughput at a moderate concurrency, and then offers ten times that rate. It fails if
+a member needs 256 MB, the term changes, the bystander loses its lock or gets an error, or the throughput falls below 80
+% of the peak. Arrivals are delayed while thousands of calls are outstanding, because clients have limited memory too.
+Linux only.
 """
 
 from __future__ import annotations

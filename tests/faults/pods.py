@@ -141,9 +141,7 @@ class Pods(ExitStack):
         if command[0] == "coordlib":
             assert self.run(name, "-m", *command, **streams).wait(120) == 0, command
         else:
-            subprocess.run(
-                [part.removeprefix("/data/") for part in command], cwd=self.directory / name, check=True
-            )
+            subprocess.run([part.removeprefix("/data/") for part in command], cwd=self.directory / name, check=True)
 
     def get(self, name: str, path: str) -> tuple[int, str]:
         try:
@@ -157,9 +155,7 @@ class Pods(ExitStack):
     def await_health(self, name: str) -> None:
         """Wait until this member is ready, and its page shows no problem."""
         self.await_probe("readyz", name)
-        until(
-            lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy", 90
-        )  # it may be unfit for 30 s
+        until(lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy", 90)  # it may be unfit for 30 s
 
     def leads(self, name: str) -> bool:
         return "\ncoordlib_is_leader 1" in self.get(name, "metrics")[1]

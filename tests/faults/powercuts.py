@@ -65,7 +65,10 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Write(NamedTuple):
-    """For each group: hard state, (term, first index, sizes of the entries), and the snapshot after which the log restarts."""
+    """
+    For each group: hard state, (term, first index, sizes of the entries), and the snapshot after which the log
+    restarts.
+    """
 
     serial: int
     groups: tuple[tuple[int, HardState | None, int, int, tuple[int, ...], SnapshotMeta | None], ...]
@@ -77,10 +80,7 @@ class Write(NamedTuple):
             Persist(
                 group,
                 hard_state,
-                [
-                    Entry(term, first + n, EntryKind.COMMAND, content.randbytes(size))
-                    for n, size in enumerate(sizes)
-                ],
+                [Entry(term, first + n, EntryKind.COMMAND, content.randbytes(size)) for n, size in enumerate(sizes)],
                 restored,
             )
             for group, hard_state, term, first, sizes, restored in self.groups
@@ -319,7 +319,11 @@ class _Machine:
             return  # it has ended, perhaps within a message
 
     def cut(self) -> tuple[list[Message], int]:
-        """Cut the power, kill the child, and mount the image again. Return the last messages and the time of the cut."""
+        """
+        Cut the power, kill the child, and mount the image again.
+
+        Return the last messages and the time of the cut.
+        """
         if self._chance.random() < 0.5:
             self._kill()
             cut_ns = self._disk.shut_down()
@@ -404,7 +408,11 @@ class _Cutting:
             self._reset()
 
     def _check(self, uncertain: list[Call]) -> str:
-        """Open the log after a cut. Return its violation, or "". Of the uncertain calls, the first ones may have happened."""
+        """
+        Open the log after a cut.
+
+        Return its violation, or "". Of the uncertain calls, the first ones may have happened.
+        """
         storage = _storage(PosixFileSystem(), self._power.directory)
         try:
             recovered = storage.open()
@@ -468,7 +476,8 @@ def _difference(
                     break
                 same += 1
             differences.append(
-                f"group {number}: {len(there.entries)} entries, acknowledged {len(due.entries)}, equal up to the {same}th"
+                f"group {number}: {len(there.entries)} entries, acknowledged {len(due.entries)}, "
+                f"equal up to the {same}th"
             )
     return "; ".join(differences)
 
@@ -506,9 +515,7 @@ def main() -> int:
             return EXIT_IMPOSSIBLE
         control_cuts = max(CONTROL_CUTS_MIN, options.cuts // 50)
         control = _cut_often(control_cuts, seed, workspace.directory / "control", skips_syncs=True)
-        print(
-            f"control: without fsync {len(control.violations)} of {control_cuts} cuts lost data", flush=True
-        )
+        print(f"control: without fsync {len(control.violations)} of {control_cuts} cuts lost data", flush=True)
         cutting = _cut_often(options.cuts, seed, workspace.directory / "log", skips_syncs=False)
     if not control.violations:
         cutting.violations.append("the control lost nothing, so the power was not really cut")

@@ -1,7 +1,7 @@
 """Exceptions of a signal handler in `@locked` and `@transactional`: no lock is leaked, and no later write is lost.
 
-`python -m tests.faults.signals [COUNT]` sends real signals at random moments, 100,000 by default. The test suite runs the same
-checks with a few interrupts at fixed points.
+`python -m tests.faults.signals [COUNT]` sends real signals at random moments, 100,000 by default. The test suite runs
+the same checks with a few interrupts at fixed points.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ WAIT_SECONDS = 30
 
 
 class Workloads:
-    """What is interrupted, and what must hold afterwards. Each workload takes the lock "a", or writes to the map "m"."""
+    """
+    What is interrupted, and what must hold afterwards.
+
+    Each workload takes the lock "a", or writes to the map "m".
+    """
 
     def __init__(self, cluster: coordlib.Cluster) -> None:
         self.cluster = cluster
@@ -57,8 +61,7 @@ class Workloads:
             pass
         orders, billing = self._stores
         until(
-            lambda: not (orders.held or billing.held or self.cluster._coordinator.agent.stats()["live"]),
-            WAIT_SECONDS,
+            lambda: not (orders.held or billing.held or self.cluster._coordinator.agent.stats()["live"]), WAIT_SECONDS
         )
         assert orders.rows == billing.rows, "a transaction is half done"
         for store in self._stores:

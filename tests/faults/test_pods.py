@@ -1,4 +1,8 @@
-"""The situations of docs/operate/deployment.md and of secrets, in network namespaces. `pytest -s` prints the longest waits."""
+"""
+The situations of docs/operate/deployment.md and of secrets, in network namespaces.
+
+`pytest -s` prints the longest waits.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +127,11 @@ def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
 
 
 def test_members_and_clients_use_published_ports(pods: Pods) -> None:
-    """No member reaches its own published port. The client outside knows one follower, and cannot look up the others."""
+    """
+    No member reaches its own published port.
+
+    The client outside knows one follower, and cannot look up the others.
+    """
     for name in MEMBERS:
         asyncio.run(pods.network.publish(name, 17400))
     pods.settings["MEMBERS"] = pods.settings["MEMBERS"].replace(":7400", ":17400")

@@ -39,9 +39,7 @@ def test_killed_paused_and_cut_off_members_violate_nothing(tmp_path: Path) -> No
 
 
 def test_faults_of_only_the_member_or_only_the_application_violate_nothing(tmp_path: Path) -> None:
-    code, text, left = run(
-        tmp_path, "--faults kill-application,kill-member,pause-member,pause-application --seed 3"
-    )
+    code, text, left = run(tmp_path, "--faults kill-application,kill-member,pause-member,pause-application --seed 3")
     assert (code, left) == (0, []), text
 
 
@@ -50,9 +48,7 @@ def test_planted_defects_are_found(tmp_path: Path) -> None:
     A lost write, a stale read, two holders of a lock, and a fault without an effect. The kept histories alone are
     illegal.
     """
-    code, text, left = run(
-        tmp_path, "--faults cut-two-way --sabotage lost-write,stale-read,two-holders,no-effect"
-    )
+    code, text, left = run(tmp_path, "--faults cut-two-way --sabotage lost-write,stale-read,two-holders,no-effect")
     assert code == 1, text
     assert "was acknowledged to" in text
     assert "the history is illegal" in text

@@ -63,8 +63,7 @@ def test_result_equals_that_of_a_set_of_all_ids(tmp_path: Path) -> None:
     outcomes = set()
     for _ in range(200):
         files = [
-            sorted({tick * STEP + chance.randrange(2) for tick in chance.sample(range(300), 12)})
-            for _ in range(3)
+            sorted({tick * STEP + chance.randrange(2) for tick in chance.sample(range(300), 12)}) for _ in range(3)
         ]
         is_double = len({number for ids in files for number in ids}) < sum(map(len, files))
         count, _, violations = compare(written(tmp_path, *files), BITS)
@@ -77,9 +76,7 @@ def test_result_equals_that_of_a_set_of_all_ids(tmp_path: Path) -> None:
 def test_half_done_and_misreported_transfers_are_violations() -> None:
     """A transfer without a known outcome may be done or not, but not half."""
     outcomes = {"a": "done", "b": "aborted", "c": "unknown", "d": "unknown", "e": "done", "f": "done"}
-    notes: list[dict[str, Any]] = [
-        {"begin": one, "stores": ["first", "map"], "amount": 5} for one in outcomes
-    ]
+    notes: list[dict[str, Any]] = [{"begin": one, "stores": ["first", "map"], "amount": 5} for one in outcomes]
     notes += [{"end": number, "outcome": outcome} for number, outcome in outcomes.items()]
     stores = {"first": {"a": -5, "b": -5, "c": -5, "f": -5}, "map": {"b": 5, "c": 5, "f": 5, "g": 1}}
     assert prove(notes, stores).violations == [
@@ -102,9 +99,7 @@ def test_half_done_and_misreported_transfers_are_violations() -> None:
         ({"values": ["a", "b", "x"]}, 1),
     ],
 )
-def test_lost_repeated_and_refused_events_of_aggregates_are_violations(
-    note: dict[str, Any], violations: int
-) -> None:
+def test_lost_repeated_and_refused_events_of_aggregates_are_violations(note: dict[str, Any], violations: int) -> None:
     first: dict[str, Any] = {"id": "1", "values": ["a", "b"], "began_ns": 1, "ended_ns": 2}
     notes: list[dict[str, Any]] = [{"refused": "x"}, first, {**first, "began_ns": 3, "ended_ns": 4, **note}]
     assert len(judge(notes).violations) == violations

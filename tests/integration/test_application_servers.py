@@ -83,13 +83,7 @@ class Server:
     """A server with three workers. It accepts connections from the beginning, and answers them when it can."""
 
     def __init__(self, command: str, directory: Path) -> None:
-        modules = {
-            "shop": APPLICATION,
-            "started": STARTED,
-            "hosting": HOSTING,
-            "hooks": HOOKS,
-            "tasks": TASKS,
-        }
+        modules = {"shop": APPLICATION, "started": STARTED, "hosting": HOSTING, "hooks": HOOKS, "tasks": TASKS}
         for name, text in modules.items():
             (directory / f"{name}.py").write_text(text)
         for name in ("outbox", "queue", "results"):
@@ -267,7 +261,5 @@ def test_runserver_hosts_services_and_keeps_a_local_cluster_over_a_reload(tmp_pa
         (tmp_path / f"{name}.py").write_text(text)
     environment = {"PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}", "COORDLIB_LOCAL_DIR": "local"}
     command = [sys.executable, "manage.py", "runserver"]
-    lines = subprocess.check_output(
-        command, cwd=tmp_path, env=environment, text=True, timeout=100
-    ).splitlines()
+    lines = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=100).splitlines()
     assert [line for line in lines if line.startswith("visit")] == ["visit 1 True", "visit 2 True"]

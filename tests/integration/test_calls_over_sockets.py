@@ -11,13 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import coordlib
-from coordlib.errors import (
-    CallLost,
-    ClusterClosed,
-    Overloaded,
-    ServiceUnreachable,
-    UsageError,
-)
+from coordlib.errors import CallLost, ClusterClosed, Overloaded, ServiceUnreachable, UsageError
 from coordlib.machine import commands
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.effects import InboundCall
@@ -58,9 +52,7 @@ def serve(cluster: coordlib.Cluster | coordlib.AsyncCluster, name: bytes) -> int
 def test_members_and_clients_call_each_other(three_members: ThreeMembers) -> None:
     """All pairs, with bodies up to the limit."""
     with three_members.connect(name="c1") as one, three_members.connect(name="c2") as other:
-        everybody = {
-            name.encode(): node for name, node in [*three_members.nodes.items(), ("c1", one), ("c2", other)]
-        }
+        everybody = {name.encode(): node for name, node in [*three_members.nodes.items(), ("c1", one), ("c2", other)]}
         sessions = {name: serve(cluster, name) for name, cluster in everybody.items()}
         for cluster in everybody.values():
             for name, session in sessions.items():

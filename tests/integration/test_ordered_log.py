@@ -15,14 +15,7 @@ from coordlib.errors import NotLeader
 from coordlib.machine.commands import pack_entry
 from coordlib.machine.maps import Maps
 from coordlib.node.etcd_log.client import EtcdClient
-from coordlib.node.etcd_log.requests import (
-    EtcdReply,
-    EtcdRequest,
-    GrantLease,
-    LeaseReply,
-    RevokeLease,
-    WatchRange,
-)
+from coordlib.node.etcd_log.requests import EtcdReply, EtcdRequest, GrantLease, LeaseReply, RevokeLease, WatchRange
 from coordlib.node.ordered_log import OrderedLog
 from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.processes import WALL_MS
@@ -129,9 +122,7 @@ def members(request: pytest.FixtureRequest) -> Iterator[Members]:
             world.etcd = SimulatedEtcd(world)
         elif request.param == "etcd":
             address = EtcdAddress.parse(request.getfixturevalue("etcd_url"), "contract")
-            world.etcd = RealEtcd(
-                world, lambda: stack.enter_context(closing(EtcdClient(address, timeout_seconds=30)))
-            )
+            world.etcd = RealEtcd(world, lambda: stack.enter_context(closing(EtcdClient(address, timeout_seconds=30))))
         yield Members(world)
         assert world.fatal == []
 

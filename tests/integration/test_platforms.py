@@ -50,9 +50,7 @@ async def use_async(handle):
 
 def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
     """Run Python, and return its output. The imitation also holds for the programs that it starts."""
-    (folder / "sitecustomize.py").write_text(
-        f"from tests.support.imitation import imitate; imitate({platform!r})"
-    )
+    (folder / "sitecustomize.py").write_text(f"from tests.support.imitation import imitate; imitate({platform!r})")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
     environment.update({f"COORDLIB_{name.upper()}": value for name, value in settings.items()})
     environment["PYTHONPATH"] = os.pathsep.join(map(str, (folder, HERE, HERE / "transports")))
@@ -69,9 +67,7 @@ def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
             check=False,
         )
     text = (folder / "errors").read_text()
-    assert ended.returncode == 0 and "Traceback" not in text and "sitecustomize" not in text, (
-        ended.stdout + text
-    )
+    assert ended.returncode == 0 and "Traceback" not in text and "sitecustomize" not in text, ended.stdout + text
     return ended.stdout
 
 
@@ -144,9 +140,7 @@ try:
 except coordlib.ConfigError as error:
     print(error)
 """
-    assert "a member needs Linux or macOS" in run(
-        "win32", tmp_path, "-c", code, **member_settings(tmp_path / "a")
-    )
+    assert "a member needs Linux or macOS" in run("win32", tmp_path, "-c", code, **member_settings(tmp_path / "a"))
 
 
 def test_a_member_on_macos_works_with_a_long_data_dir(tmp_path: Path) -> None:
@@ -193,9 +187,7 @@ Child = subprocess.Popen[bytes]
 def child() -> Iterator[Child]:
     """It closes all its descriptors when it has read a line, and waits."""
     code = "import os, signal; input(); os.closerange(0, 1024); signal.pause()"
-    with subprocess.Popen(
-        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as process:
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         yield process
         process.kill()
 
@@ -269,9 +261,7 @@ def test_a_process_that_closed_its_descriptors_has_not_ended(child: Child, watch
 
 
 @pytest.mark.parametrize("field", [1, 2, 3], ids=["boot", "namespace", "start time"])
-def test_another_process_with_the_same_id_proves_nothing(
-    child: Child, watcher: ProcessWatcher, field: int
-) -> None:
+def test_another_process_with_the_same_id_proves_nothing(child: Child, watcher: ProcessWatcher, field: int) -> None:
     fields = identify_process(child.pid).split()
     fields[field] += "0"
     watcher.watch(" ".join(fields))

@@ -1,8 +1,9 @@
 """Mechanical mutation: is there a test for each condition of a module? A plugin for pytest; see docs/internals/contributing.md.
 
-A *mutant* forces one condition to be true or false, or drops one operand of `and` or `or`. The modules are compiled once,
-with a probe around each condition. A first run notes the values that each test sees. Then a forked child for each mutant
-runs only the tests that it would affect, until one fails. A mutant that *survives* needs a test, or its check is needless.
+A *mutant* forces one condition to be true or false, or drops one operand of `and` or `or`. The modules are compiled
+once, with a probe around each condition. A first run notes the values that each test sees. Then a forked child for each
+mutant runs only the tests that it would affect, until one fails. A mutant that *survives* needs a test, or its check is
+needless.
 """
 
 from __future__ import annotations

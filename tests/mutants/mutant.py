@@ -9,7 +9,11 @@ __all__ = ["Edit", "Mutant", "Seeds", "scenario", "unit_test"]
 
 
 class Edit(NamedTuple):
-    """In `target` ("module:Class.method" or "module:function"), replace `old` by `new`. `old` must occur exactly once."""
+    """
+    In `target` ("module:Class.method" or "module:function"), replace `old` by `new`.
+
+    `old` must occur exactly once.
+    """
 
     target: str
     old: str

@@ -71,9 +71,7 @@ class Suite:
         return load(results)
 
 
-def check(
-    results: dict[str, Result], expected: dict[str, list[str]], count: int, *, is_control: bool = False
-) -> bool:
+def check(results: dict[str, Result], expected: dict[str, list[str]], count: int, *, is_control: bool = False) -> bool:
     """Print a summary and every difference from the expected results. Return True if there are no differences."""
     failed = {name for name, result in results.items() if result.error is not None}
     listed: set[str] = set()
@@ -81,9 +79,7 @@ def check(
         tests_of_class = [name for name in results if name.startswith(f"{entry}.")]
         listed.update(tests_of_class or [entry])
     problems = [f"Unexpected failure: {name}" for name in sorted(failed - listed)]
-    problems += [
-        f"Unexpected {'pass' if name in results else 'skip'}: {name}" for name in sorted(listed - failed)
-    ]
+    problems += [f"Unexpected {'pass' if name in results else 'skip'}: {name}" for name in sorted(listed - failed)]
     if len(results) != count:
         problems.append(f"Expected {count} tests, but {len(results)} ran.")
     print(
@@ -106,23 +102,13 @@ def check(
 
 def check_sqlalchemy(suite: Suite) -> bool:
     arguments = ["-m", "pytest", "-p", "tests.orm_suites.sqlalchemy_plugin", "--maxfail=0"]
-    arguments += [
-        f"--dburi=postgresql+{suite.driver}:///postgres",
-        "-k",
-        SQLALCHEMY_FILTER,
-        *SQLALCHEMY_FILES,
-    ]
+    arguments += [f"--dburi=postgresql+{suite.driver}:///postgres", "-k", SQLALCHEMY_FILTER, *SQLALCHEMY_FILES]
     results = suite.run("sqlalchemy", arguments, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
     return check(results, expected_failures.SQLALCHEMY, SQLALCHEMY_TEST_COUNT)
 
 
 def check_django(suite: Suite) -> bool:
-    arguments = [
-        "tests/runtests.py",
-        "--settings=tests.orm_suites.django_settings",
-        "--parallel=1",
-        *DJANGO_APPS,
-    ]
+    arguments = ["tests/runtests.py", "--settings=tests.orm_suites.django_settings", "--parallel=1", *DJANGO_APPS]
     runners = "tests.orm_suites.django_runner"
     control = suite.run("django-atomic", arguments, ORM_SUITES_RUNNER=f"{runners}.AtomicRunner")
     control_matches = check(control, expected_failures.DJANGO_ATOMIC, DJANGO_TEST_COUNT, is_control=True)

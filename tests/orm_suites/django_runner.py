@@ -73,6 +73,4 @@ def _delete_all_rows(case: TransactionTestCase) -> None:
         database.close()  # a failed test may have left it unusable
         with transaction.atomic(alias), database.cursor() as cursor:
             cursor.execute("SET LOCAL session_replication_role = replica")  # skips foreign key checks
-            cursor.execute(
-                ";".join(f'DELETE FROM "{table}"' for table in database.introspection.table_names())
-            )
+            cursor.execute(";".join(f'DELETE FROM "{table}"' for table in database.introspection.table_names()))

@@ -7,9 +7,7 @@ if os.environ["ORM_SUITES_DRIVER"] == "psycopg2":
     # Django uses psycopg 3 whenever it can import it.
     sys.modules["psycopg"] = None  # type: ignore[assignment]
 
-DATABASES = {
-    alias: {"ENGINE": "django.db.backends.postgresql", "NAME": alias} for alias in ("default", "other")
-}
+DATABASES = {alias: {"ENGINE": "django.db.backends.postgresql", "NAME": alias} for alias in ("default", "other")}
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 SECRET_KEY = "test"
 TEST_RUNNER = os.environ["ORM_SUITES_RUNNER"]

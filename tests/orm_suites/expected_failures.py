@@ -1,4 +1,8 @@
-"""The tests that are expected to fail inside a transaction, grouped by reason. A class name stands for all of its tests."""
+"""
+The tests that are expected to fail inside a transaction, grouped by reason.
+
+A class name stands for all of its tests.
+"""
 
 SQLALCHEMY = {
     "The test overlaps two connections while one has uncommitted changes, which coordlib refuses.": [
@@ -17,7 +21,7 @@ SQLALCHEMY = {
         "TransactionConnectionsTest.test_invalidated_connection",
     ],
     "The test expects the pool to reset the connection after commit(), but the branch keeps it.": [
-        "SessionTransactionTest.test_no_rollback_in_committed_state",
+        "SessionTransactionTest.test_no_rollback_in_committed_state"
     ],
 }
 
@@ -73,14 +77,14 @@ DJANGO_ATOMIC = {
 # These pass inside a real atomic() block, but fail inside a coordlib transaction.
 DJANGO_COORDLIB = {
     "The fixture opens an atomic() block around the transaction, which coordlib refuses.": [
-        "transactions.tests.AtomicInsideTransactionTests",
+        "transactions.tests.AtomicInsideTransactionTests"
     ],
     "The fixture turns autocommit off before the transaction, which coordlib refuses.": [
         "transactions.tests.AtomicWithoutAutocommitTests",
         "transactions.tests.NonAutocommitTests.test_orm_query_without_autocommit",
     ],
     "The test passes, but closes the transaction's connection, so the commit raises TransactionAborted.": [
-        "transaction_hooks.tests.TestConnectionOnCommit.test_hooks_cleared_on_reconnect",
+        "transaction_hooks.tests.TestConnectionOnCommit.test_hooks_cleared_on_reconnect"
     ],
     "The test passes, but swallows an error. atomic() then rolls back silently, whereas coordlib raises TransactionAborted.": [
         "basic.tests.SelectOnSaveTests.test_select_on_save",

@@ -54,9 +54,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
     test, cluster = pyfuncitem.obj, pyfuncitem.funcargs["coordlib_cluster"]
     assert isinstance(cluster, coordlib.Cluster)
     result = _results[_name(pyfuncitem.nodeid)]
-    pyfuncitem.obj = lambda **arguments: _call_in_transaction(
-        cluster, partial(result.run_body, test, **arguments)
-    )
+    pyfuncitem.obj = lambda **arguments: _call_in_transaction(cluster, partial(result.run_body, test, **arguments))
     with result.watch_server():
         return (yield)
 
@@ -77,10 +75,7 @@ def _call_in_transaction(cluster: coordlib.Cluster, test: Callable[[], None]) ->
     def call() -> None:
         cluster.map("second-participant")["key"] = 1
         # @close_open_connections would force the branch's connection back into the pool. The teardown cleans up anyway.
-        with (
-            patch.object(_testing().engines.testing_reaper, "checkin_all"),
-            _used_connections() as connections,
-        ):
+        with patch.object(_testing().engines.testing_reaper, "checkin_all"), _used_connections() as connections:
             test()
         # Many tests leave uncommitted changes for the suite's teardown to discard, which would abort the transaction.
         close_all_sessions()

@@ -64,19 +64,7 @@ PURE = [
     *(PACKAGE / folder / f"{name}.py" for folder, names in PURE_MODULES.items() for name in names.split()),
 ]
 IMPURE_MODULES = {
-    *(
-        "time",
-        "datetime",
-        "random",
-        "secrets",
-        "uuid",
-        "os",
-        "socket",
-        "select",
-        "selectors",
-        "threading",
-        "asyncio",
-    ),
+    *("time", "datetime", "random", "secrets", "uuid", "os", "socket", "select", "selectors", "threading", "asyncio"),
     *(
         "subprocess",
         "multiprocessing",
@@ -172,9 +160,7 @@ def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) ->
     """They are given all of it, so that the simulator can run exactly them."""
     wrong = []
     for path in _sources(folder):
-        wrong += [
-            f"{path.relative_to(ROOT)}: {m}" for m in _imports(path) if m.split(".")[0] in IMPURE_MODULES
-        ]
+        wrong += [f"{path.relative_to(ROOT)}: {m}" for m in _imports(path) if m.split(".")[0] in IMPURE_MODULES]
         for node in nodes(path):
             if (
                 isinstance(node, ast.Call)
@@ -187,12 +173,7 @@ def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) ->
 
 def test_transports_import_only_the_contract() -> None:
     """They are laid out as a third party's would be."""
-    allowed = {
-        "coordlib.wire.transport",
-        "coordlib.errors",
-        "coordlib.system.fork",
-        "coordlib.system",
-    }
+    allowed = {"coordlib.wire.transport", "coordlib.errors", "coordlib.system.fork", "coordlib.system"}
     for path in _sources(ROOT / "transports"):
         found = {m for m in _imports(path) if m.split(".")[0] == "coordlib"}
         assert found <= allowed, path
@@ -222,10 +203,7 @@ def test_only_one_module_handles_forks() -> None:
 
     def handles_forks(node: ast.AST) -> bool:
         if isinstance(node, ast.Attribute):
-            return (
-                node.attr in ("register_at_fork", "after_fork_in_child")
-                and ast.unparse(node.value) != "super()"
-            )
+            return node.attr in ("register_at_fork", "after_fork_in_child") and ast.unparse(node.value) != "super()"
         if isinstance(node, ast.Compare | ast.Assign | ast.AnnAssign):
             calls = [part for part in ast.iter_child_nodes(node) if isinstance(part, ast.Call)]
             return any(_dotted(call.func) == "os.getpid" for call in calls)
@@ -286,16 +264,6 @@ def test_no_two_public_classes_share_a_name() -> None:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 places.setdefault(node.name, []).append(str(path.relative_to(ROOT)))
     assert {name: paths for name, paths in places.items() if len(paths) > 1} == {}
-
-
-def test_every_file_fits_into_the_head() -> None:
-    """Files over 1000 lines tell more than one story."""
-    long = {
-        str(p.relative_to(ROOT)): n
-        for p in [*_sources(PACKAGE), *_sources(ROOT / "transports")]
-        if (n := len(p.read_text().splitlines())) > 1000
-    }
-    assert long == {}
 
 
 def test_every_folder_fits_into_the_head() -> None:

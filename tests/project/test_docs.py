@@ -37,9 +37,7 @@ from tests.support.etcd import servers
 __all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = {
-    path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
-}
+PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
 BLOCK = re.compile(r"^ *(?:```py(?:thon)?\b[^\n]*|<!-- test)\n(.*?)^ *(?:```|-->)$", re.M | re.S)
 FILE_NAME = re.compile(r"# ([\w/]+\.py)\b")
 SHOP = {
@@ -152,10 +150,7 @@ def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRe
 )
 @pytest.mark.usefixtures("patient")
 def test_the_page_runs(
-    page: Path,
-    request: pytest.FixtureRequest,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+    page: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def printed() -> list[str]:
         return capsys.readouterr().out.splitlines()

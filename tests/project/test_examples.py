@@ -191,14 +191,9 @@ def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
     assert request("books", "books") == ["books was queued", "books is already queued"]
     assert request("books", "films") == ["books is already queued", "films was queued"]
     command = [sys.executable, "-m", "celery", "--app=celery_once", "worker", "-c2", "--without-mingle"]
-    with (
-        coordlib.Cluster.from_env(local) as cluster,
-        subprocess.Popen(command, env=environment(**values)) as worker,
-    ):
+    with coordlib.Cluster.from_env(local) as cluster, subprocess.Popen(command, env=environment(**values)) as worker:
         try:
-            until(
-                lambda: not any(cluster.lease(f"rebuild-{name}").remaining() for name in ("books", "films"))
-            )
+            until(lambda: not any(cluster.lease(f"rebuild-{name}").remaining() for name in ("books", "films")))
             assert request("books") == ["books was queued"]
             until(lambda: cluster.map("rebuilds").snapshot() == {"books": 2, "films": 1})
         finally:

@@ -32,17 +32,13 @@ NOT_FOR_A_CLIENT = (
 def test_a_client_that_takes_a_lock_imports_no_member_no_monitoring_and_no_asyncio(tmp_path: Path) -> None:
     members = free_endpoints(["a"])
     command = [sys.executable, "-c", SCRIPT, members["a"], SECRET]
-    with coordlib.Cluster(
-        "shop", node="a", members=members, secret=SECRET, data_dir=tmp_path, isolation="thread"
-    ):
+    with coordlib.Cluster("shop", node="a", members=members, secret=SECRET, data_dir=tmp_path, isolation="thread"):
         imported = set(subprocess.check_output(command, text=True, timeout=60).split())
     assert "coordlib.api.locks.lock" in imported
     assert imported.intersection(NOT_FOR_A_CLIENT) == set()
 
 
-@pytest.mark.parametrize(
-    "module", ["coordlib", "coordlib.ids", "coordlib.cli", "coordlib.node.process.server"]
-)
+@pytest.mark.parametrize("module", ["coordlib", "coordlib.ids", "coordlib.cli", "coordlib.node.process.server"])
 def test_programs_without_a_cluster_object_do_not_import_the_api(module: str) -> None:
     command = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     imported = set(subprocess.check_output(command, text=True, timeout=60).split())

@@ -59,18 +59,12 @@ def test_the_two_services_commit_together_from_separate_processes(tmp_path: Path
             query("postgres", f"CREATE DATABASE {database}")
             query(database, create_table)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
-        environment |= {
-            "COORDLIB_LOCAL_DIR": ".coordlib",
-            "PGHOST": str(server.directory),
-            "PGUSER": "coordlib",
-        }
+        environment |= {"COORDLIB_LOCAL_DIR": ".coordlib", "PGHOST": str(server.directory), "PGUSER": "coordlib"}
         flask = [sys.executable, "-m", "flask", "--app", "billing", "run", "--port", str(port)]
         with subprocess.Popen(flask, cwd=tmp_path, env=environment) as billing:
             try:
                 until(lambda: _is_listening(port))
-                subprocess.run(
-                    [sys.executable, "orders.py"], cwd=tmp_path, env=environment, timeout=60, check=True
-                )
+                subprocess.run([sys.executable, "orders.py"], cwd=tmp_path, env=environment, timeout=60, check=True)
                 ((order, customer),) = query("sales", "TABLE orders")
                 until(lambda: query("billing", "TABLE charges") == [(order, 250)])
                 assert customer == "ada"

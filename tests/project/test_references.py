@@ -39,9 +39,7 @@ def test_every_file_that_a_page_names_exists() -> None:
 def test_every_command_in_a_block_is_accepted() -> None:
     for text in PAGES.values():
         for block in re.findall(r"^```(?:sh|console)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
-            for arguments in re.findall(
-                r"(?:^[$ ]*|\$\(|python -m )coordlib ([^\n|>)]*)", block, re.MULTILINE
-            ):
+            for arguments in re.findall(r"(?:^[$ ]*|\$\(|python -m )coordlib ([^\n|>)]*)", block, re.MULTILINE):
                 if "--help" not in arguments:
                     _parse(shlex.split(arguments, comments=True))
 

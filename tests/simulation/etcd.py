@@ -1,8 +1,9 @@
 """
 A simulated etcd, and the members that keep their log in it.
 
-It is one linearizable store: etcd's own consensus is trusted. Around it everything happens that a client of etcd can see.
-Requests and replies are lost, requests arrive after their timeout, leases end early, and watches lag or are compacted.
+It is one linearizable store: etcd's own consensus is trusted. Around it everything happens that a client of etcd can
+see. Requests and replies are lost, requests arrive after their timeout, leases end early, and watches lag or are
+compacted.
 """
 
 from __future__ import annotations
@@ -85,9 +86,7 @@ class SimulatedEtcd:
         world, chance = self._world, self._chance
         delay_ms = process.lag_ms + 1 + world.delay()
         if self._is_lost(process):
-            world.after(
-                chance.choice((1, TIMEOUT_MS)), process.replied, number, Failed("etcd does not answer")
-            )
+            world.after(chance.choice((1, TIMEOUT_MS)), process.replied, number, Failed("etcd does not answer"))
             if not isinstance(request, WatchRange) and chance.random() < 0.7:
                 world.after(delay_ms + int(LATE_MS_MAX ** chance.random()), self._arrive_unanswered, request)
         elif isinstance(request, WatchRange):
@@ -139,9 +138,7 @@ class SimulatedEtcd:
         puts = [operation for operation in txn.operations if isinstance(operation, PutOp)]
         size_bytes = sum(len(put.key) + len(put.value) for put in puts)
         if size_bytes > REQUEST_SIZE_BYTES_MAX or len(txn.operations) > OPERATIONS_MAX:
-            raise Violation(
-                "request limit", f"a request has {size_bytes} bytes and {len(txn.operations)} operations"
-            )
+            raise Violation("request limit", f"a request has {size_bytes} bytes and {len(txn.operations)} operations")
         if puts and self._world.now < self.full_until_ms:
             return Failed("etcd is full", is_full=True)
         if any(self.values.get(key, b"") != value for key, value in txn.conditions):
@@ -173,9 +170,7 @@ class SimulatedEtcd:
         return TxnReply(self.revision, True, tuple(found))
 
     def _range(self, keys: GetOp | DeleteOp) -> slice:
-        return slice(
-            bisect_left(self._sorted, keys.key), bisect_left(self._sorted, keys.end or keys.key + b"\0")
-        )
+        return slice(bisect_left(self._sorted, keys.key), bisect_left(self._sorted, keys.end or keys.key + b"\0"))
 
     # -- leases
 
@@ -190,9 +185,7 @@ class SimulatedEtcd:
 
     def _revoke(self, lease: int) -> None:
         if self._leases.pop(lease, None):
-            self._transact(
-                Txn((), tuple(DeleteOp(key) for key, own in self._lease_of.items() if own == lease))
-            )
+            self._transact(Txn((), tuple(DeleteOp(key) for key, own in self._lease_of.items() if own == lease)))
 
     def end_lease_of(self, key: bytes) -> None:
         self._revoke(self._lease_of.get(key, 0))

@@ -92,11 +92,7 @@ def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
     digests = {
         subprocess.run(
             [sys.executable, "-c", program],
-            env={
-                **os.environ,
-                "PYTHONHASHSEED": hash_seed,
-                "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}",
-            },
+            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}"},
             capture_output=True,
             text=True,
             check=True,
@@ -455,10 +451,7 @@ async def fail_in_a_task(cluster: coordlib.AsyncCluster) -> None:
 @pytest.mark.parametrize("main", [fail_at_once, fail_in_a_thread, fail_in_a_task])
 def test_an_error_of_an_application_is_reported_with_seed_and_time(main: Callable[..., Any]) -> None:
     """The error is in the main function, in another thread, or in a task that nobody awaits."""
-    with (
-        pytest.raises(SimulationFailed, match=r"ValueError in .*n1.*: wrong") as caught,
-        Simulation(77) as sim,
-    ):
+    with pytest.raises(SimulationFailed, match=r"ValueError in .*n1.*: wrong") as caught, Simulation(77) as sim:
         sim.start("n1", main)
         sim.run(30)
     assert "seed 77, at " in str(caught.value)
@@ -478,10 +471,7 @@ def test_a_failed_assertion_gets_a_note_with_the_seed() -> None:
 
 
 def test_a_condition_that_never_becomes_true_is_a_failure() -> None:
-    with (
-        pytest.raises(SimulationFailed, match="did not become true within 2 simulated seconds"),
-        Simulation() as sim,
-    ):
+    with pytest.raises(SimulationFailed, match="did not become true within 2 simulated seconds"), Simulation() as sim:
         sim.run_until(lambda: False, seconds=2)
 
 

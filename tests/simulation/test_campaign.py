@@ -1,4 +1,8 @@
-"""A campaign reports failures with the command to repeat them, and situations that never occurred. Runs are reproducible."""
+"""
+A campaign reports failures with the command to repeat them, and situations that never occurred.
+
+Runs are reproducible.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,11 @@ def command_of(shown: str) -> list[str]:
 def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The bug: a leader commits with its own copy alone. The campaign names the check, and needs no fault to repeat it."""
+    """
+    The bug: a leader commits with its own copy alone.
+
+    The campaign names the check, and needs no fault to repeat it.
+    """
     monkeypatch.setattr(campaign, "draw_plan", shortened)
     monkeypatch.setattr(
         campaign, "simulate", lambda seed, plan=None, **more: simulate(seed, plan or shortened(seed), **more)
@@ -88,9 +96,7 @@ def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     monkeypatch.setattr("coordlib.raft.progress.value_reached", max)
     assert main(["--seeds", f"{SEED}-{SEED}"]) == 1
     shown = capsys.readouterr().out
-    assert re.search(
-        rf"^seed {SEED} at \d+ ms: commit quorum: n\d commits entry \d+ of term", shown, re.MULTILINE
-    )
+    assert re.search(rf"^seed {SEED} at \d+ ms: commit quorum: n\d commits entry \d+ of term", shown, re.MULTILINE)
     assert f"1 seeds failed: [{SEED}]" in shown
     arguments = command_of(shown)
     assert arguments[:4] == ["--seed", str(SEED), "--faults", "none"]
@@ -124,11 +130,7 @@ def test_only_the_faults_that_are_needed_are_in_the_command(
 
 
 @pytest.mark.parametrize(
-    ("error", "name"),
-    [
-        (Violation("tickets", "taken twice"), "tickets"),
-        (KeyError("not an error of ours"), "crash"),
-    ],
+    ("error", "name"), [(Violation("tickets", "taken twice"), "tickets"), (KeyError("not an error of ours"), "crash")]
 )
 def test_every_failure_of_a_run_is_a_violation_with_its_time(
     monkeypatch: pytest.MonkeyPatch, error: Exception, name: str
@@ -236,9 +238,7 @@ def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
 
 
 @pytest.mark.slow
-def test_the_history_of_a_run_can_be_written_to_a_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_history_of_a_run_can_be_written_to_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker can read the file of `--history`, and finds it legal."""
     monkeypatch.setattr(campaign, "draw_plan", shortened)
     path = tmp_path / "history.jsonl"

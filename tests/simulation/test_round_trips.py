@@ -1,8 +1,8 @@
 """
 The number of round trips and log entries that each of the main operations costs.
 
-Every application, member and database has a host of its own. Each message takes exactly half a round trip of simulated time,
-and nothing else takes any, so the duration of an operation counts the round trips that its caller has waited for.
+Every application, member and database has a host of its own. Each message takes exactly half a round trip of simulated
+time, and nothing else takes any, so the duration of an operation counts the round trips that its caller has waited for.
 """
 
 from __future__ import annotations
@@ -24,9 +24,7 @@ from tests.support.programs import service_of
 from tests.support.resources import Store, StoreBranch
 
 ONE_WAY_MS = 10
-NETWORK = NetworkProfile(
-    delay_ms_min=ONE_WAY_MS, delay_ms_mean=ONE_WAY_MS, delay_ms_max=ONE_WAY_MS, slow_chance=0
-)
+NETWORK = NetworkProfile(delay_ms_min=ONE_WAY_MS, delay_ms_mean=ONE_WAY_MS, delay_ms_max=ONE_WAY_MS, slow_chance=0)
 DISK = DiskProfile(write_ms_mean=0, write_ms_max=0, slow_chance=0)
 
 
@@ -40,7 +38,9 @@ def wait_for_round_trips(count: int) -> None:
 
 
 class RemoteDatabase(Store):
-    """A resource that takes as many round trips as PostgreSQL does in tests/integration/databases/test_round_trips.py."""
+    """
+    A resource that takes as many round trips as PostgreSQL does in tests/integration/databases/test_round_trips.py.
+    """
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
         wait_for_round_trips(1)

@@ -21,10 +21,7 @@ def test_some_seeds_keep_every_promise_and_are_reproducible(seed: int, twice: in
     """Clusters with all faults. One seed runs again with another PYTHONHASHSEED, and must give the same trace."""
     command = [sys.executable, "-m", "tests.simulation.campaign"]
     run = subprocess.run(
-        [*command, "--seeds", f"{seed}-{seed}", "--twice", str(twice)],
-        capture_output=True,
-        text=True,
-        check=False,
+        [*command, "--seeds", f"{seed}-{seed}", "--twice", str(twice)], capture_output=True, text=True, check=False
     )
     assert run.returncode == 0, f"{run.stdout[-6000:]}\n{run.stderr[-2000:]}"
     assert "1 seeds" in run.stdout

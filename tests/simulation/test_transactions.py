@@ -49,7 +49,9 @@ def test_a_service_takes_part_in_a_simulated_cluster() -> None:
 
 
 def start_services(sim: Simulation, rows: Store) -> None:
-    """Start the service "stock", which writes to `rows`, and the service "shop", which passes its calls on to "stock"."""
+    """
+    Start the service "stock", which writes to `rows`, and the service "shop", which passes its calls on to "stock".
+    """
 
     def stock(cluster: coordlib.Cluster) -> None:
         def take(seconds: float) -> None:
@@ -105,9 +107,7 @@ def test_a_transaction_commits_although_the_leader_is_killed_during_prepare(
     [("stock", "caller", 0), ("stock", "caller", 30), ("shop", "caller", 0), ("shop", "shop", 0)],
     ids=["between calls", "during a call", "nested", "the service in the middle dies"],
 )
-def test_a_service_rolls_back_when_the_session_of_its_caller_ends(
-    service: str, victim: str, call_seconds: int
-) -> None:
+def test_a_service_rolls_back_when_the_session_of_its_caller_ends(service: str, victim: str, call_seconds: int) -> None:
     def order(cluster: coordlib.Cluster) -> None:
         with cluster.transaction(timeout=300):
             cluster.service(service).take(call_seconds)

@@ -80,9 +80,7 @@ def test_a_member_proves_only_the_end_of_its_application(fault: str, is_early: b
         assert leader.machine.sessions.is_alive(session) != is_early
 
 
-def test_an_endless_loop_at_one_moment_is_a_violation(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_an_endless_loop_at_one_moment_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each turn of a process wakes it again, so time stands still. A limit on the number of events ends the run."""
     with World(1, members=1) as world:
         process = world.start_member("n1")

@@ -1,16 +1,17 @@
 """
 Transactions over HTTP in the simulator: `python -m tests.simulation.web_services --seeds 200`.
 
-Callers and servers are ordinary applications, so everything from `export_transaction` to the recovery agent is production
-code. The database and HTTP are simulated. HTTP loses, delays and duplicates requests, and loses responses. A handler may write
-a row, hold a lock, register hooks, call another server or fail, in any combination.
+Callers and servers are ordinary applications, so everything from `export_transaction` to the recovery agent is
+production code. The database and HTTP are simulated. HTTP loses, delays and duplicates requests, and loses responses. A
+handler may write a row, hold a lock, register hooks, call another server or fail, in any combination.
 
 The checks:
 
 * A handler's row is committed exactly if its vote reached the initiator and the transaction committed.
 * The caller is told the true outcome. If `tx.unfinished` is empty, the rows are committed when its block ends.
 * Only the hook for the true outcome runs, and only once. It does run unless its process or its session has ended.
-* A lock of a transaction that commits does not pass on before the decision, or while one of its holder's rows is prepared.
+* A lock of a transaction that commits does not pass on before the decision, or while one of its holder's rows is
+  prepared.
 * Two handlers' rows commit in one transaction only if their calls were declared independent.
 * In the end, a process that has never served a request finishes everything that dead processes have left behind.
 """
@@ -299,9 +300,7 @@ class Shop:
         for part in self.parts:
             order = part.order
             is_committed = order.key in committed and part.is_in_transaction
-            assert order.was_confirmed in (None, order.key in committed), (
-                f"the caller was misinformed: {order}"
-            )
+            assert order.was_confirmed in (None, order.key in committed), f"the caller was misinformed: {order}"
             assert part.row != "prepared", f"a row is still prepared: {part}"
             assert not part.row or (part.row == "committed") == is_committed, f"not atomic: {part}"
             assert not (is_committed and part.has_lost_lock), f"a lock passed on too early: {part}"
@@ -314,9 +313,7 @@ class Shop:
                 assert part.hooks_called or not has_session, f"a living callee has lost its hooks: {part}"
             if part.parent is not None and order.key in committed:
                 kind = "row" if part.row else "only a lock" if part.lock else "only hooks" * part.has_hooks
-                self.seen[
-                    f"{'committed' if is_committed else 'unlisted'} callee with {kind or 'nothing'}"
-                ] += 1
+                self.seen[f"{'committed' if is_committed else 'unlisted'} callee with {kind or 'nothing'}"] += 1
 
 
 def _session_of(cluster: coordlib.Cluster) -> int:

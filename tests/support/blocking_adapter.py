@@ -1,8 +1,8 @@
 """
 Lets a test that is written for `Cluster` drive an `AsyncCluster`.
 
-An event loop runs on a thread of its own. `Face.wrap` gives a handle for asyncio the looks of the one for threads: a call
-runs in the loop, and its result is awaited there. `with` becomes `async with`, and `for` becomes `async for`.
+An event loop runs on a thread of its own. `Face.wrap` gives a handle for asyncio the looks of the one for threads: a
+call runs in the loop, and its result is awaited there. `with` becomes `async with`, and `for` becomes `async for`.
 
 Each calling thread has one task, because a task owns a lock as a thread does. Each call sees and changes the context
 variables of its caller, because the current transaction is one of them.
@@ -131,7 +131,10 @@ def _unwrap(value: Any) -> Any:
 
 
 def _as_async(value: Any) -> Any:
-    """Turn a plain function, or each one in a dict, into an `async def` that runs it on a thread, where it may use proxies."""
+    """
+    Turn a plain function, or each one in a dict, into an `async def` that runs it on a thread, where it may use
+    proxies.
+    """
     if type(value) is dict:
         return {key: _as_async(function) for key, function in value.items()}
     if not callable(value) or inspect.iscoroutinefunction(value) or inspect.isgeneratorfunction(value):

@@ -40,14 +40,7 @@ LOCAL_OWNER = f"local.{os.getpid()}"
 def single_member(directory: Path | None, **changes: Any) -> dict[str, Any]:
     """The arguments of `Cluster` for a cluster with one member, on a free port."""
     members = free_endpoints(["n1"])
-    return {
-        "name": "shop",
-        "node": "n1",
-        "members": members,
-        "secret": SECRET,
-        "data_dir": directory,
-        **changes,
-    }
+    return {"name": "shop", "node": "n1", "members": members, "secret": SECRET, "data_dir": directory, **changes}
 
 
 def environment_of(directory: Path) -> dict[str, str]:
@@ -61,16 +54,12 @@ def environment_of(directory: Path) -> dict[str, str]:
     }
 
 
-def client_of(
-    cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str = "", **options: Any
-) -> Any:
+def client_of(cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str = "", **options: Any) -> Any:
     """Another handle with a session of its own, also for `local()`. It has not started."""
     known = cluster._node.observer_settings
     assert known is not None
     endpoint = known.endpoints[-1] + suffix
-    return kind.connect(
-        endpoint, cluster=known.cluster, secret=known.secrets, transport=known.transport, **options
-    )
+    return kind.connect(endpoint, cluster=known.cluster, secret=known.secrets, transport=known.transport, **options)
 
 
 def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:

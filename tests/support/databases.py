@@ -145,7 +145,11 @@ class Database(Generic[R]):
         raise NotImplementedError
 
     def end_by_hand(self, verb: str, branch: Any = None) -> None:
-        """COMMIT or ROLLBACK all prepared transactions, as an administrator. MariaDB needs the `branch`, if it is connected."""
+        """
+        COMMIT or ROLLBACK all prepared transactions, as an administrator.
+
+        MariaDB needs the `branch`, if it is connected.
+        """
         raise NotImplementedError
 
     def session_of(self, connection: Any) -> int:
@@ -157,7 +161,9 @@ class Database(Generic[R]):
         raise NotImplementedError
 
     def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
-        """End the branch's connection at "prepare" or "commit": before the server gets the statement, or after it has run."""
+        """
+        End the branch's connection at "prepare" or "commit": before the server gets the statement, or after it has run.
+        """
         raise NotImplementedError
 
 

@@ -51,9 +51,7 @@ class Secured:
     def etcdctl(self, command: str, typed: str = "") -> str:
         files = self._files
         return etcdctl(
-            self.etcd,
-            f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}",
-            typed,
+            self.etcd, f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}", typed
         )
 
 

@@ -38,7 +38,11 @@ _F_FULLFSYNC = 51
 
 
 def imitate(platform: str) -> None:
-    """`platform` is "darwin" or "win32". Only `coordlib.system` sees it: the standard library is still that of Linux."""
+    """
+    `platform` is "darwin" or "win32".
+
+    Only `coordlib.system` sees it: the standard library is still that of Linux.
+    """
     for name in ("asyncio", "ctypes", "random", "subprocess", "tempfile", "uuid", "zmq"):
         importlib.import_module(name)
     _remove(_ONLY_LINUX)

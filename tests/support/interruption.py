@@ -21,7 +21,11 @@ class Signal(Exception):
 
 
 def interrupted(operation: Callable[[], object], line: int, handler: Callable[[], object]) -> bool:
-    """Run an operation, with a signal handler before that line of the API or of eventual maps. False: it has fewer lines."""
+    """
+    Run an operation, with a signal handler before that line of the API or of eventual maps.
+
+    False: it has fewer lines.
+    """
     left, before = line, sys.gettrace()
 
     def trace(frame: FrameType, event: str, _: object) -> Any:

@@ -43,9 +43,7 @@ class Application:
         directory: That of the member which it starts.
     """
 
-    def __init__(
-        self, name: str, given: dict[str, Any], log_path: str, *, program: str, directory: Path
-    ) -> None:
+    def __init__(self, name: str, given: dict[str, Any], log_path: str, *, program: str, directory: Path) -> None:
         self.name = name
         self._directory: Path | None = directory
         self.log_path = log_path

@@ -14,11 +14,7 @@ WALL_MS = 1_800_000_000_000
 
 
 def new_replica(
-    run: int = 1,
-    clock: Callable[[], int] = lambda: 0,
-    *,
-    wall_ms: int = WALL_MS,
-    size_bytes_max: int = 1 << 30,
+    run: int = 1, clock: Callable[[], int] = lambda: 0, *, wall_ms: int = WALL_MS, size_bytes_max: int = 1 << 30
 ) -> Replica:
     """A replica of a process of its own."""
     return Replica(run, HybridClock(clock, wall_ms), nullcontext(), size_bytes_max=size_bytes_max)

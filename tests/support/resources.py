@@ -91,7 +91,5 @@ class StoreBranch:
 
 
 def _resolve(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
-    reply: bytes = yield Request(
-        RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to
-    )
+    reply: bytes = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to)
     return reply

@@ -20,9 +20,7 @@ from coordlib.machine import Limits
 from coordlib.machine.commands import decode_query
 from coordlib.machine.locks import Locks
 
-VECTORS: dict[str, Any] = json.loads(
-    (Path(__file__).parent / "wire/vectors/cbor_appendix_a.json").read_text()
-)
+VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "wire/vectors/cbor_appendix_a.json").read_text())
 
 fuzz = settings(max_examples=150)
 

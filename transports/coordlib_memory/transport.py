@@ -116,7 +116,11 @@ class _Link:
 
 
 class _Hub:
-    """The simulated network, which tracks all listeners and establishes connections to them. Callers must hold `lock`."""
+    """
+    The simulated network, which tracks all listeners and establishes connections to them.
+
+    Callers must hold `lock`.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -214,8 +218,7 @@ class MemoryTransport:
                 endpoint = self._hub.free_name()
             if endpoint in self._hub.listeners:
                 raise StartError(
-                    f"cannot listen at {endpoint}: the address is taken; choose another name",
-                    endpoint=endpoint,
+                    f"cannot listen at {endpoint}: the address is taken; choose another name", endpoint=endpoint
                 )
             self._hub.listen(endpoint, self._port)
             self._listening.append(endpoint)
@@ -352,6 +355,5 @@ class MemoryTransport:
         size_max = self._settings.frame_size_bytes_max
         if not 0 < len(frame) <= size_max:
             raise LocalProtocolError(
-                f"a frame must have 1 to {size_max} bytes, not {len(frame)}; split the data",
-                size=len(frame),
+                f"a frame must have 1 to {size_max} bytes, not {len(frame)}; split the data", size=len(frame)
             )

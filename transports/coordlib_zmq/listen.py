@@ -63,10 +63,7 @@ class Endpoint(NamedTuple):
     def is_name(self) -> bool:
         """True if the host is a name that must be resolved, rather than a numeric address or `*`."""
         return (
-            self.scheme == "tcp"
-            and self.host != "*"
-            and not self.is_ipv6
-            and not self.host.replace(".", "").isdigit()
+            self.scheme == "tcp" and self.host != "*" and not self.is_ipv6 and not self.host.replace(".", "").isdigit()
         )
 
     def __str__(self) -> str:
@@ -231,9 +228,7 @@ def start_error(endpoint: str, cause: OSError | zmq.ZMQError) -> StartError:
     elif code in (errno.EADDRNOTAVAIL, errno.ENODEV):
         why = "the address does not belong to this machine; use one of its own, or 0.0.0.0 for all of them"
     elif code in (errno.EACCES, errno.EPERM):
-        why = (
-            "permission denied; use a port above 1023, or an ipc path in a folder that this user can write to"
-        )
+        why = "permission denied; use a port above 1023, or an ipc path in a folder that this user can write to"
     elif code in (errno.EMFILE, errno.ENFILE):
         why = "too many open files; raise the limit (ulimit -n)"
     elif code == errno.ENOENT:

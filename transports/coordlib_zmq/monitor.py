@@ -37,9 +37,7 @@ _FAILED_NO_DETAIL: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 HANDSHAKE_FAILED: Final = _FAILED_AUTH | _FAILED_PROTOCOL | _FAILED_NO_DETAIL
 
 # Each event costs a message, so subscribe only to those that are used.
-ROUTER_EVENTS: Final = (
-    LISTENING | ACCEPTED | ACCEPT_FAILED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
-)
+ROUTER_EVENTS: Final = LISTENING | ACCEPTED | ACCEPT_FAILED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 CONNECTION_EVENTS: Final = CONNECTED | CONNECT_RETRIED | DISCONNECTED | HANDSHAKE_SUCCEEDED | HANDSHAKE_FAILED
 
 _PROTOCOL_ERROR_CRYPTOGRAPHIC: Final = int(zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC)
@@ -70,7 +68,11 @@ class Monitor:
         self.fileno: int = pair.getsockopt(zmq.FD)  # type: ignore[assignment]
 
     def events(self) -> Iterator[tuple[int, int]]:
-        """Yield all pending (event, value) pairs. Once they are exhausted, `fileno` becomes readable on the next event."""
+        """
+        Yield all pending (event, value) pairs.
+
+        Once they are exhausted, `fileno` becomes readable on the next event.
+        """
         recv = self._pair.recv
         while True:
             try:
@@ -86,7 +88,9 @@ class Monitor:
 
 
 def failure_reason(event: int, value: int, *, is_ours: bool) -> str:
-    """Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as the event allows."""
+    """
+    Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as the event allows.
+    """
     if event == _FAILED_AUTH:
         return "refused-key"
     if event == _FAILED_PROTOCOL:

@@ -22,13 +22,17 @@ _OVERSIZE_SLACK: Final = 64 * 1024
 
 _KEY_SIZE: Final = 32
 
-# A router may have thousands of connections, so it pings them less often. Pings carry no HEARTBEAT_TTL: for each one, the
-# receiver would start a timer and cancel it again, and libzmq finds a timer by searching those of all connections.
+# A router may have thousands of connections, so it pings them less often. Pings carry no HEARTBEAT_TTL: for each one,
+# the receiver would start a timer and cancel it again, and libzmq finds a timer by searching those of all connections.
 _ROUTER_HEARTBEAT_FACTOR: Final = 5
 
 
 def set_router_options(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
-    """Set all options of an accepting socket except its key. Call this before binding, which is when libzmq reads them."""
+    """
+    Set all options of an accepting socket except its key.
+
+    Call this before binding, which is when libzmq reads them.
+    """
     heartbeat_ms = _ROUTER_HEARTBEAT_FACTOR * settings.heartbeat_interval_ms
     _set_options(socket, settings, settings.control_queue_frames_max, heartbeat_ms)
     for option, value in (
@@ -43,12 +47,7 @@ def set_router_options(socket: zmq.Socket[bytes], settings: TransportSettings) -
 
 
 def set_dealer_options(
-    socket: zmq.Socket[bytes],
-    settings: TransportSettings,
-    keys: TransportKeys,
-    *,
-    queue_frames_max: int,
-    is_ipv6: bool,
+    socket: zmq.Socket[bytes], settings: TransportSettings, keys: TransportKeys, *, queue_frames_max: int, is_ipv6: bool
 ) -> None:
     """Set all options of a connecting socket. Call this before connecting, which is when libzmq reads them."""
     _set_options(socket, settings, queue_frames_max, settings.heartbeat_interval_ms)
@@ -93,9 +92,7 @@ def check(settings: TransportSettings) -> None:
         ConfigError: A setting is invalid. The message names the setting.
     """
     if not settings.keys:
-        raise ConfigError(
-            "the zmq transport needs keys: give the cluster a secret (`coordlib keys new` prints one)"
-        )
+        raise ConfigError("the zmq transport needs keys: give the cluster a secret (`coordlib keys new` prints one)")
     for keys in settings.keys:
         secret = (keys.server_secret,) if keys.server_secret else ()  # only a process that listens has one
         for key in (keys.server_public, *secret, keys.client_public, keys.client_secret):

@@ -98,7 +98,9 @@ class RawConnection:
         self.undelivered = max(0, self.undelivered + grown)
 
     def traffic(self) -> tuple[int, int] | None:
-        """Return (bytes acknowledged by the peer, bytes received from the peer), or None if the counts are unavailable."""
+        """
+        Return (bytes acknowledged by the peer, bytes received from the peer), or None if the counts are unavailable.
+        """
         twin = self._twin() if self._is_tcp else None
         if twin is None:
             return None
@@ -115,7 +117,8 @@ class RawConnection:
         if twin is None:
             return False
         try:
-            # Close with a reset. Otherwise a peer that has filled our window would wait, and the system would keep the socket.
+            # Close with a reset. Otherwise a peer that has filled our window would wait, and the system would keep the
+            # socket.
             twin.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             twin.shutdown(socket.SHUT_RDWR)
         except OSError:

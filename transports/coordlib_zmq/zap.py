@@ -53,8 +53,7 @@ class KeyAdmission:
             )
             status = b"200" if is_admitted else b"400"
             self._socket.send_multipart(
-                [route, b"", b"1.0", request_id, status, b"", b"member" if is_admitted else b"", b""],
-                _NOBLOCK,
+                [route, b"", b"1.0", request_id, status, b"", b"member" if is_admitted else b"", b""], _NOBLOCK
             )
             if not is_admitted:
                 yield address.decode("ascii", "replace")

@@ -9,14 +9,7 @@ from typing import Any, Final
 from coordlib.api.base import Node, ask_gen, deadline_of
 from coordlib.api.routing import ask_each_gen, count_gen
 from coordlib.config.model import check_endpoint, check_name
-from coordlib.errors import (
-    CommitTimeout,
-    ConditionFailed,
-    DefiniteError,
-    IndeterminateError,
-    MemberRemoved,
-    UsageError,
-)
+from coordlib.errors import CommitTimeout, ConditionFailed, DefiniteError, IndeterminateError, MemberRemoved, UsageError
 from coordlib.machine import members as machine
 from coordlib.machine.members import LEARNER, LEAVING, REPLACED, VOTER, MemberRecord
 from coordlib.operations.request import OpGen, Pause
@@ -65,9 +58,7 @@ class _MembersBase:
         return _merged((yield from self._shard_lists_gen()))
 
     def _shard_lists_gen(self) -> OpGen[list[list[MemberInfo]]]:
-        replies = yield from ask_each_gen(
-            self._node, RequestKind.QUERY, machine.MemberRegistry.member_list.encode()
-        )
+        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, machine.MemberRegistry.member_list.encode())
         return [_shard_list(*reply) for reply in replies]
 
     def _change_gen(
@@ -75,9 +66,7 @@ class _MembersBase:
     ) -> OpGen[None]:
         add = {} if add is None else add
         if not isinstance(add, Mapping) or isinstance(remove, str) or not isinstance(remove, Collection):
-            raise UsageError(
-                "add must be a mapping of names to endpoints, and remove must be a list of names"
-            )
+            raise UsageError("add must be a mapping of names to endpoints, and remove must be a list of names")
         names = [check_name(name, "a member's name") for name in (*add, *remove)]
         if len(set(names)) < len(names):
             raise UsageError("a member is named twice: use `replace` to give a name to a new disk")
@@ -93,9 +82,7 @@ class _MembersBase:
             added = [(name, endpoint_of(endpoint, index), not learner) for name, endpoint in add.items()]
             # Already removed by an interrupted change.
             gone = {m.name for m in members} - {m.name for m in shard}
-            bodies.append(
-                machine.MemberRegistry.request.encode(added, [n for n in remove if n not in gone], (), ())
-            )
+            bodies.append(machine.MemberRegistry.request.encode(added, [n for n in remove if n not in gone], (), ()))
         try:
             yield from self._request_gen(bodies)
             if timeout != 0:
@@ -114,9 +101,7 @@ class _MembersBase:
         _check_endpoints(members, {name: place} if place else {}, count)
         _check_majority(members, [name], 0)
         places = [place and endpoint_of(place, index) for index in range(count)]
-        yield from self._request_gen(
-            [machine.MemberRegistry.request.encode((), (), [(name, at)], ()) for at in places]
-        )
+        yield from self._request_gen([machine.MemberRegistry.request.encode((), (), [(name, at)], ()) for at in places])
         if timeout != 0:
             after = yield from self._await_gen([name], [REPLACED], deadline_ms)
             known = {member.since for member in members if member.name == name}
@@ -135,7 +120,11 @@ class _MembersBase:
         yield from self._await_gen(None, _UNDER_WAY, deadline_of(self._node, timeout))
 
     def _request_gen(self, bodies: Sequence[bytes]) -> OpGen[None]:
-        """Send `bodies[i]` to shard i, one shard at a time. Raise CommitTimeout if the change only reaches some of them."""
+        """
+        Send `bodies[i]` to shard i, one shard at a time.
+
+        Raise CommitTimeout if the change only reaches some of them.
+        """
         for index, body in enumerate(bodies):
             try:
                 yield from ask_gen(self._node, RequestKind.COMMAND, body, to=index)
@@ -143,7 +132,8 @@ class _MembersBase:
                 if not index:
                     raise
                 raise CommitTimeout(
-                    f"the change has reached only {index} of {len(bodies)} shards: repeat it. In the next shard: {error}"
+                    f"the change has reached only {index} of {len(bodies)} shards: repeat it. In the next shard: "
+                    f"{error}"
                 ) from error
 
     def _await_gen(
@@ -164,9 +154,7 @@ class _MembersBase:
                     return members
                 why = "; ".join(filter(None, map(_describe, members)))
             if self._node.clock() >= deadline_ms:
-                raise CommitTimeout(
-                    f"the change of members is not complete, and continues in the background: {why}"
-                )
+                raise CommitTimeout(f"the change of members is not complete, and continues in the background: {why}")
             yield Pause(POLL_SECONDS)
 
 
@@ -202,7 +190,9 @@ def _describe(member: MemberInfo) -> str:
 
 
 def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
-    """Raise ConditionFailed if the change that we waited for was reverted by another caller instead of being completed."""
+    """
+    Raise ConditionFailed if the change that we waited for was reverted by another caller instead of being completed.
+    """
     names = {member.name for member in members}
     if undone := sorted((set(added) - names) | (set(removed) & names)):
         raise ConditionFailed(
@@ -216,16 +206,12 @@ def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], s
 
     The state machine cannot check this, because the endpoints of founding members are not in the log.
     """
-    owners = {
-        endpoint_of(m.endpoint, index): m.name for m in members if m.endpoint for index in range(shards)
-    }
+    owners = {endpoint_of(m.endpoint, index): m.name for m in members if m.endpoint for index in range(shards)}
     for name, endpoint in wanted.items():
         for index in range(shards):
             at = check_endpoint(endpoint_of(endpoint, index), f"the endpoint of shard {index} of {name!r}")
             if owners.setdefault(at, name) != name:
-                raise ConditionFailed(
-                    f"{owners[at]!r} and {name!r} would both listen at {at}; nothing was changed"
-                )
+                raise ConditionFailed(f"{owners[at]!r} and {name!r} would both listen at {at}; nothing was changed")
 
 
 def _check_majority(members: Sequence[MemberInfo], leaving: Collection[str], added_count: int) -> None:
@@ -354,9 +340,7 @@ class AsyncMembers(_MembersBase):
     .. versionadded:: 0.1
     """
 
-    async def add(
-        self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0
-    ) -> None:
+    async def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:
         """Add a member, which becomes a voter once it has caught up. See `Members.add`."""
         await self._node.arun(self._change_gen({name: endpoint}, (), learner, timeout))
 

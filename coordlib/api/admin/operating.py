@@ -26,23 +26,24 @@ POLL_SECONDS: Final = 0.02
 
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
-    """Transfer the leadership to another member, and return the new leader's name. See `Cluster.transfer_leadership`."""
+    """
+    Transfer the leadership to another member, and return the new leader's name.
+
+    See `Cluster.transfer_leadership`.
+    """
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
     status_query = cbor.encode_interruptibly((0, ""))
     term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
     # Include the term, so that a retransmitted request cannot depose the next leader.
-    _, leader, is_under_way = yield from ask_gen(
-        node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target))
-    )
+    _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target)))
     while is_under_way and node.clock() < deadline_ms:
         yield Pause(POLL_SECONDS)
         _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
     if leader == target or (not target and leader != before):
         return str(leader)
     raise CommitTimeout(
-        f"the successor has not taken over in time, and {leader!r} leads now. Check `coordlib status`, "
-        "then try again"
+        f"the successor has not taken over in time, and {leader!r} leads now. Check `coordlib status`, then try again"
     )
 
 

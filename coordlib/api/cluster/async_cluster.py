@@ -84,7 +84,11 @@ class AsyncCluster(ClusterBase, AsyncBlock):
             await asyncio.to_thread(self._node.registrar.register_pending)
 
     async def host_services(self, *, wait: bool = True) -> None:
-        """Start serving calls, as `Cluster.host_services` does. Await it in the event loop that should run the methods."""
+        """
+        Start serving calls, as `Cluster.host_services` does.
+
+        Await it in the event loop that should run the methods.
+        """
         await self.start(wait=wait)
         await asyncio.to_thread(self._node.registrar.host_services, wait=wait)
 
@@ -109,15 +113,13 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
-        """Return the lock `name`, for use with `async with`. Its callbacks run on another thread. See `Cluster.lock`."""
+        """
+        Return the lock `name`, for use with `async with`.
+
+        Its callbacks run on another thread. See `Cluster.lock`.
+        """
         spec = lock_spec(
-            self._node,
-            name,
-            timeout=timeout,
-            ttl=ttl,
-            delay=delay,
-            on_lost=on_lost,
-            on_suspended=on_suspended,
+            self._node, name, timeout=timeout, ttl=ttl, delay=delay, on_lost=on_lost, on_suspended=on_suspended
         )
         return AsyncLock(spec)
 
@@ -127,11 +129,19 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return AsyncTryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
-        """Return a reentrant lock, which the task that holds it may acquire again. See `Cluster.lock` for the arguments."""
+        """
+        Return a reentrant lock, which the task that holds it may acquire again.
+
+        See `Cluster.lock` for the arguments.
+        """
         return AsyncRLock(lock_spec(self._node, name, **options))
 
     def rwlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRWLock:
-        """Return a read-write lock, which admits either many readers or one writer. See `Cluster.lock` for the arguments."""
+        """
+        Return a read-write lock, which admits either many readers or one writer.
+
+        See `Cluster.lock` for the arguments.
+        """
         return AsyncRWLock(lock_spec(self._node, name, **options))
 
     def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> AsyncLock:
@@ -154,12 +164,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     @overload
     def locked(
-        self,
-        name: LockName,
-        *,
-        if_held: Literal["skip"],
-        timeout: float | None = None,
-        ttl: float | None = None,
+        self, name: LockName, *, if_held: Literal["skip"], timeout: float | None = None, ttl: float | None = None
     ) -> SkippingDecorator: ...
 
     def locked(
@@ -259,15 +264,15 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return LeaderOnly(self._node, name, is_async=True)
 
     async def once_per(self, name: str, seconds: float) -> bool:
-        """Return True to one caller, and then False to all callers until `seconds` have passed. See `Cluster.once_per`."""
+        """
+        Return True to one caller, and then False to all callers until `seconds` have passed.
+
+        See `Cluster.once_per`.
+        """
         return await shard_for(self._node, name).arun(once_per_gen(self._node, name, seconds))
 
     def barrier(
-        self,
-        name: str,
-        parties: int,
-        action: Callable[[], object] | None = None,
-        timeout: float | None = None,
+        self, name: str, parties: int, action: Callable[[], object] | None = None, timeout: float | None = None
     ) -> AsyncBarrier:
         """Return the barrier `name`, which opens when `parties` callers are waiting. See `Cluster.barrier`."""
         return AsyncBarrier(self._node, name, parties, action, timeout)
@@ -306,9 +311,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """Set the retention policy for the events of all streams. See `Cluster.keep_events`."""
         await self._node.arun(keep_events_gen(self._node, count, seconds))
 
-    def aggregates(
-        self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000
-    ) -> AsyncAggregates[A]:
+    def aggregates(self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000) -> AsyncAggregates[A]:
         """Return the repository that loads and saves aggregates of class `kind`. See `Cluster.aggregates`."""
         return AsyncAggregates(self._node, kind, snapshot_every, cache_size)
 
@@ -380,10 +383,11 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def on_commit(self, hook: Hook) -> None:
         """
-        Call `hook` once the current transaction has committed, or immediately if there is none. See `Cluster.on_commit`.
+        Call `hook` once the current transaction has committed, or immediately if there is none. See
+        `Cluster.on_commit`.
 
-        This method is not a coroutine, so that an ORM's listeners can call it. The hook may be an `async def`. Outside a
-        transaction, such a hook is started as a task in the running event loop, and its exceptions are logged.
+        This method is not a coroutine, so that an ORM's listeners can call it. The hook may be an `async def`. Outside
+        a transaction, such a hook is started as a task in the running event loop, and its exceptions are logged.
 
         .. versionadded:: 0.2
         """
@@ -400,9 +404,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """Return a proxy for calling a service. See `Cluster.service`."""
         return service_for(partial(AsyncService, self._node), service, name)
 
-    def participant(
-        self, name: str, *, directory: str | os.PathLike[str] | None = None
-    ) -> Callable[[R2], R2]:
+    def participant(self, name: str, *, directory: str | os.PathLike[str] | None = None) -> Callable[[R2], R2]:
         """
         Declare a service, as `Cluster.participant` does.
 
@@ -421,9 +423,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     async def join_transaction(self, header: str, name: str) -> AsyncCalleeTransaction:
         """Join the transaction whose `header` arrived with a request. See `Cluster.join_transaction`."""
-        return await self._node.arun(
-            join_gen(AsyncCalleeTransaction, self._node, header, CallName(name, name))
-        )
+        return await self._node.arun(join_gen(AsyncCalleeTransaction, self._node, header, CallName(name, name)))
 
     async def outcome(self, gtid: bytes) -> str:
         """Return the outcome of the transaction `gtid`. See `Cluster.outcome`."""

@@ -9,13 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Self,
-    TypeVar,
-    cast,
-)
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from coordlib import system
 from coordlib.api.base import NodeDriver, Stalls
@@ -28,10 +22,7 @@ from coordlib.api.transactions.hosting import Host, operations_of
 from coordlib.api.transactions.services import check_service_name, remember_service_name
 from coordlib.config.model import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
 from coordlib.config.sources import load_client, load_member, make_client_settings, timing_of
-from coordlib.errors import (
-    ConfigError,
-    UsageError,
-)
+from coordlib.errors import ConfigError, UsageError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
 from coordlib.sharding import check_count
 from coordlib.system import fork
@@ -272,12 +263,13 @@ class ClusterBase:
         Register a database (see `coordlib.databases`), and return it.
 
         Every process that uses the database must register it, although a forked child inherits the registration. This
-        method neither connects to the database nor starts the cluster, so you can call it at module level, and errors in the
-        database's settings are raised on first use. While the cluster is running, this process commits or rolls back the
-        prepared transactions that dead processes have left in the database.
+        method neither connects to the database nor starts the cluster, so you can call it at module level, and errors
+        in the database's settings are raised on first use. While the cluster is running, this process commits or rolls
+        back the prepared transactions that dead processes have left in the database.
 
-        The resource replaces an earlier one of the same class and name, so an application factory can run more than once.
-        Using the earlier resource in a transaction then raises `UsageError`, unless both are engines with the same URL.
+        The resource replaces an earlier one of the same class and name, so an application factory can run more than
+        once. Using the earlier resource in a transaction then raises `UsageError`, unless both are engines with the
+        same URL.
 
         Raises:
             UsageError: A resource of another class has this name.
@@ -315,7 +307,8 @@ class ClusterBase:
 
     def in_transaction(self) -> bool:
         """
-        Return True if the caller is inside a running transaction of this cluster object, including that of a remote caller.
+        Return True if the caller is inside a running transaction of this cluster object, including that of a remote
+        caller.
 
         This method neither blocks nor starts the cluster.
 
@@ -444,22 +437,19 @@ def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> Cl
 
 
 def _member_node(
-    member: MemberSettings,
-    index: int,
-    count: int,
-    isolation: str | None,
-    name: str,
-    journal_directory: str | None,
+    member: MemberSettings, index: int, count: int, isolation: str | None, name: str, journal_directory: str | None
 ) -> ClusterNode:
-    """Create the node for shard `index` of a cluster object that has a member. The node for shard 0 owns the other nodes."""
+    """
+    Create the node for shard `index` of a cluster object that has a member.
+
+    The node for shard 0 owns the other nodes.
+    """
     if member.log and count > 1:
         raise ConfigError("a member with its log in etcd has no shards: remove that setting")
     settings = member.for_shard(index, count)
     if isolation == "process" and settings.local_socket is None:
         raise ConfigError("isolation='process' needs transport='zmq', and a data_dir or the log in etcd")
-    make_supervisor = _supervisor_maker(
-        settings, in_thread=isolation == "thread" or not settings.local_socket
-    )
+    make_supervisor = _supervisor_maker(settings, in_thread=isolation == "thread" or not settings.local_socket)
     known = KnownCluster(dict(settings.members))
     last: list[Supervisor] = []  # the latest driver's supervisor, possibly from the parent process
 
@@ -505,11 +495,7 @@ def _supervisor_maker(settings: MemberSettings, *, in_thread: bool) -> Callable[
             from coordlib.node.process.server import Server, driver_maker
 
             make_server = partial(Server, make=driver_maker(settings))  # raises if an extra is missing
-    return partial(
-        HostSupervisor,
-        made_ms=system.monotonic_ms(),
-        make_server=make_server if in_thread else None,
-    )
+    return partial(HostSupervisor, made_ms=system.monotonic_ms(), make_server=make_server if in_thread else None)
 
 
 def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> None:

@@ -10,15 +10,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import (
-    Any,
-    Literal,
-    ParamSpec,
-    Self,
-    TypeVar,
-    Unpack,
-    overload,
-)
+from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.admin.members import Members
 from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
@@ -125,14 +117,15 @@ class Cluster(ClusterBase):
         calls are handled on background threads. Call it in each process that should serve, for example in a server's
         startup hook. Avoid calling it at import time in a module that shells and scripts also import.
 
-        Hosting lasts until `close()`. A forked child does not inherit it, and `start()` after `close()` does not resume it:
-        call this method again in both cases.
+        Hosting lasts until `close()`. A forked child does not inherit it, and `start()` after `close()` does not resume
+        it: call this method again in both cases.
 
-        If another process owns the journal of a service, that is not an error. This process takes over when the other exits.
+        If another process owns the journal of a service, that is not an error. This process takes over when the other
+        exits.
 
         Args:
-            wait: If True, return when callers can reach the services. If False, return immediately, and log errors instead
-                of raising them.
+            wait: If True, return when callers can reach the services. If False, return immediately, and log errors
+                instead of raising them.
 
         Raises:
             StartError: The cluster did not start, and nothing is hosted. The other errors of `start` also apply.
@@ -140,7 +133,8 @@ class Cluster(ClusterBase):
             NoQuorum, CommitTimeout: The cluster did not confirm the registration of a service.
             Exception: Whatever the `restore` method of a service raised.
 
-        If one service fails, the others are still hosted, and the failed one is retried in the background until `close()`.
+        If one service fails, the others are still hosted, and the failed one is retried in the background until
+        `close()`.
         """
         self.start(wait=wait)
         self._node.registrar.host_services(wait=wait)
@@ -191,17 +185,19 @@ class Cluster(ClusterBase):
             invoices.put("next", 1042, guard=grant)
         ```
 
-        A lock that is released inside a transaction stays held until that transaction has finished. The transaction can take it
-        again, and then gets the same grant, with the `ttl` and `delay` of the first acquisition. Acquiring a lock inside a
-        transaction raises `TransactionConflict` if the wait may be a deadlock, or if a database has already taken its snapshot.
+        A lock that is released inside a transaction stays held until that transaction has finished. The transaction can
+        take it again, and then gets the same grant, with the `ttl` and `delay` of the first acquisition. Acquiring a
+        lock inside a transaction raises `TransactionConflict` if the wait may be a deadlock, or if a database has
+        already taken its snapshot.
 
         Args:
             name: A string of 1 to 255 bytes in UTF-8. Hash anything that may be longer, such as a URL.
             timeout: The number of seconds that a `with` block or `acquire()` waits for the lock, or None for no limit.
-            ttl: The number of seconds, from 0.1 up to ten years, after which the lock is lost unless `grant.extend()` is
-                called. It protects against a holder that hangs. By default the lock is held as long as its process lives.
-            delay: The number of seconds, at most 3600, for which the lock stays blocked after its holder's session has expired.
-                This gives late writes time to arrive at a store that cannot check tokens.
+            ttl: The number of seconds, from 0.1 up to ten years, after which the lock is lost unless `grant.extend()`
+                is called. It protects against a holder that hangs. By default the lock is held as long as its process
+                lives.
+            delay: The number of seconds, at most 3600, for which the lock stays blocked after its holder's session has
+                expired. This gives late writes time to arrive at a store that cannot check tokens.
             on_lost: Called with the grant, on a background thread, when the lock has been lost.
             on_suspended: Called in the same way when the cluster stops responding and the lock may soon be lost.
 
@@ -209,19 +205,14 @@ class Cluster(ClusterBase):
             UsageError: An argument is invalid or exceeds its limit.
         """
         spec = lock_spec(
-            self._node,
-            name,
-            timeout=timeout,
-            ttl=ttl,
-            delay=delay,
-            on_lost=on_lost,
-            on_suspended=on_suspended,
+            self._node, name, timeout=timeout, ttl=ttl, delay=delay, on_lost=on_lost, on_suspended=on_suspended
         )
         return Lock(spec)
 
     def try_lock(self, name: str, **options: Unpack[LockOptions]) -> TryLock:
         """
-        Return a context manager that holds the lock `name` if it is free, and yields None instead of waiting if it is busy.
+        Return a context manager that holds the lock `name` if it is free, and yields None instead of waiting if it is
+        busy.
 
         ```python
         with cluster.try_lock("sync") as grant:
@@ -229,12 +220,12 @@ class Cluster(ClusterBase):
                 synchronize()
         ```
 
-        The arguments and their limits are those of `lock`, except that `timeout` defaults to 0. With a timeout, it yields None
-        only after waiting that long.
+        The arguments and their limits are those of `lock`, except that `timeout` defaults to 0. With a timeout, it
+        yields None only after waiting that long.
 
-        None always means that the cluster has found the lock busy. If the cluster does not answer within `request_timeout`,
-        entering the block raises `NoQuorum`, `CommitTimeout` or another error of `Lock.acquire`. Leaving it raises `LockLost`
-        if the lock was lost.
+        None always means that the cluster has found the lock busy. If the cluster does not answer within
+        `request_timeout`, entering the block raises `NoQuorum`, `CommitTimeout` or another error of `Lock.acquire`.
+        Leaving it raises `LockLost` if the lock was lost.
         """
         options.setdefault("timeout", 0)
         return TryLock(lock_spec(self._node, name, **options))
@@ -275,12 +266,7 @@ class Cluster(ClusterBase):
 
     @overload
     def locked(
-        self,
-        name: LockName,
-        *,
-        if_held: Literal["skip"],
-        timeout: float | None = None,
-        ttl: float | None = None,
+        self, name: LockName, *, if_held: Literal["skip"], timeout: float | None = None, ttl: float | None = None
     ) -> SkippingDecorator: ...
 
     def locked(
@@ -290,15 +276,16 @@ class Cluster(ClusterBase):
         Decorate a function, `def` or `async def`, to run only while holding a lock.
 
         Args:
-            name: The name of the lock (at most 255 bytes), or a function that computes it from the arguments of each call.
-            if_held: What a call does if the lock is busy. With "wait" it waits, and raises `LockTimeout` after `timeout`. With
-                "skip" it returns None without running the function: immediately, or after `timeout` if that is given. An
-                unreachable cluster raises an error in both cases.
+            name: The name of the lock (at most 255 bytes), or a function that computes it from the arguments of each
+                call.
+            if_held: What a call does if the lock is busy. With "wait" it waits, and raises `LockTimeout` after
+                `timeout`. With "skip" it returns None without running the function: immediately, or after `timeout` if
+                that is given. An unreachable cluster raises an error in both cases.
             timeout, ttl: The same as for `lock`. The function cannot extend the ttl.
 
         Raises:
-            FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator or a
-                context manager: their code would run without the lock.
+            FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator
+                or a context manager: their code would run without the lock.
         """
         return locked(self._node, name, if_held, timeout, ttl, needs_async=False)
 
@@ -380,7 +367,9 @@ class Cluster(ClusterBase):
         return kind(self._node, name, codec, value_type)
 
     def group(self, name: str) -> Group:
-        """Return the group `name` (at most 255 bytes), which processes join to discover each other and divide up keys."""
+        """
+        Return the group `name` (at most 255 bytes), which processes join to discover each other and divide up keys.
+        """
         return Group(self._node, name)
 
     @property
@@ -425,17 +414,20 @@ class Cluster(ClusterBase):
         return shard_for(self._node, name).run(once_per_gen(self._node, name, seconds))
 
     def barrier(
-        self,
-        name: str,
-        parties: int,
-        action: Callable[[], object] | None = None,
-        timeout: float | None = None,
+        self, name: str, parties: int, action: Callable[[], object] | None = None, timeout: float | None = None
     ) -> Barrier:
-        """Return the barrier `name` (at most 255 bytes) for 1 to 1,000 parties. The arguments are as in `threading.Barrier`."""
+        """
+        Return the barrier `name` (at most 255 bytes) for 1 to 1,000 parties.
+
+        The arguments are as in `threading.Barrier`.
+        """
         return Barrier(self._node, name, parties, action, timeout)
 
     def latch(self, name: str, count: int) -> Latch:
-        """Return the latch `name` (at most 255 bytes), which opens after `count` (at most 100,000) calls of `count_down()`."""
+        """
+        Return the latch `name` (at most 255 bytes), which opens after `count` (at most 100,000) calls of
+        `count_down()`.
+        """
         return Latch(self._node, name, count)
 
     def counter(self, name: str) -> Counter:
@@ -501,9 +493,7 @@ class Cluster(ClusterBase):
         """
         self._node.run(keep_events_gen(self._node, count, seconds))
 
-    def aggregates(
-        self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000
-    ) -> Aggregates[A]:
+    def aggregates(self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000) -> Aggregates[A]:
         """
         Return the repository that loads and saves aggregates of `kind`, a subclass of `coordlib.Aggregate`.
 
@@ -681,8 +671,8 @@ class Cluster(ClusterBase):
             session.commit()
             cluster.on_commit(partial(send_receipt.delay, order.id))
 
-        Inside a transaction, this is `Transaction.on_commit`. Outside one, the hook's exceptions reach the caller, and the
-        cluster is not started.
+        Inside a transaction, this is `Transaction.on_commit`. Outside one, the hook's exceptions reach the caller, and
+        the cluster is not started.
 
         Raises:
             UsageError: The caller is a method of a hosted service, or a task that has outlived its transaction.
@@ -718,13 +708,12 @@ class Cluster(ClusterBase):
         """
         return service_for(partial(Service, self._node), service, name)
 
-    def participant(
-        self, name: str, *, directory: str | os.PathLike[str] | None = None
-    ) -> Callable[[R2], R2]:
+    def participant(self, name: str, *, directory: str | os.PathLike[str] | None = None) -> Callable[[R2], R2]:
         """
         Declare a service that this application hosts.
 
-        Use the result as a class decorator, or call it with an existing object. A class is instantiated without arguments.
+        Use the result as a class decorator, or call it with an existing object. A class is instantiated without
+        arguments.
 
         Other applications can call the public methods of the service, which run on coordlib's threads. If the caller is
         in a transaction, `cluster.transaction()` joins it and can enlist databases. A service without a database
@@ -778,7 +767,9 @@ class Cluster(ClusterBase):
         return self._node.run(join_gen(CalleeTransaction, self._node, header, CallName(name, name)))
 
     def outcome(self, gtid: bytes) -> str:
-        """Return the outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
+        """
+        Return the outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old).
+        """
         return self._node.run(outcome_gen(self._node, gtid))
 
     def transfer_leadership(self, to: str | None = None) -> str:
@@ -801,17 +792,20 @@ class Cluster(ClusterBase):
         """
         Set the total size limit for the change history of all maps. The limit is per shard, and defaults to 16 MiB.
 
-        The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map with
-        the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps old revisions
-        readable for longer, but each member needs about four times its size in memory. See also `Map.keep_history`.
+        The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
+        with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
+        old revisions readable for longer, but each member needs about four times its size in memory. See also
+        `Map.keep_history`.
 
         Args:
-            size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280 bytes.
+            size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280
+                bytes.
 
         Raises:
             UsageError: The size is out of range. Nothing was changed.
             PermissionDenied: This process has a client key, not the cluster secret. Nothing was changed.
-            NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this again.
+            NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this
+                again.
         """
         self._node.run(limit_history_gen(self._node, size_bytes))
 

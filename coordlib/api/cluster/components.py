@@ -22,8 +22,8 @@ class Components(dict[Callable[..., Component], Any]):
     Maps each component class to its instance. Looking up a missing class creates the instance.
 
     Args:
-        lock: The reentrant lock of the runtime. A constructor may use other components and start the driver, so a second
-            lock could deadlock with that one.
+        lock: The reentrant lock of the runtime. A constructor may use other components and start the driver, so a
+            second lock could deadlock with that one.
         is_open: Whether the runtime is still open. A component that is created later is closed immediately.
     """
 

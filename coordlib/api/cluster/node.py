@@ -88,7 +88,8 @@ class ClusterNode:
 
     def __reduce__(self) -> NoReturn:
         raise UsageError(
-            "a cluster object, and its maps, locks and the like, cannot be pickled or deep-copied: create them in each process"
+            "a cluster object, and its maps, locks and the like, cannot be pickled or deep-copied: "
+            "create them in each process"
         )
 
     # -- running operations
@@ -97,12 +98,7 @@ class ClusterNode:
     def driver(self) -> NodeDriver:
         runtime = self._runtime
         driver = runtime.driver
-        if (
-            driver is None
-            or driver.start_error
-            or runtime.state is not _OPEN
-            or runtime.process is not fork.process()
-        ):
+        if driver is None or driver.start_error or runtime.state is not _OPEN or runtime.process is not fork.process():
             return self.launch()
         return driver
 
@@ -237,7 +233,9 @@ class ClusterNode:
         return component
 
     def persistent_component(self, kind: Callable[[Node], P]) -> P:
-        """Return this node's instance of a component class that survives forks and restarts, creating it on first use."""
+        """
+        Return this node's instance of a component class that survives forks and restarts, creating it on first use.
+        """
         component: P | None = self._persistent_components.get(kind)
         if component is None:
             self._current_runtime()  # raises in a child that cannot use the cluster

@@ -1,9 +1,10 @@
 """
 The databases and services that an application has declared, and their registration in the current process.
 
-Declarations usually run at import time, before there is a session, and they must also apply in forked children and after a
-restart. So a declaration is only recorded. It is carried out once the process has a session, and is retried in the background
-until it succeeds. A service additionally waits for `host_services`, which forks and restarts do not inherit.
+Declarations usually run at import time, before there is a session, and they must also apply in forked children and
+after a restart. So a declaration is only recorded. It is carried out once the process has a session, and is retried in
+the background until it succeeds. A service additionally waits for `host_services`, which forks and restarts do not
+inherit.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ class Registrar:
         self._attempt_lock = threading.RLock()  # one attempt at a time, so that none is made twice
 
     def successor(self) -> Registrar:
-        """Return the registrar for a forked child or a restart. It has the same declarations, and hosts no services yet."""
+        """
+        Return the registrar for a forked child or a restart.
+
+        It has the same declarations, and hosts no services yet.
+        """
         return Registrar(self._declared)
 
     def attach(self, driver: NodeDriver) -> None:
@@ -87,9 +92,7 @@ class Registrar:
         """
         if registration.is_service:
             with self._lock:
-                if any(
-                    other.is_service and other.subject == registration.subject for other in self._declared
-                ):
+                if any(other.is_service and other.subject == registration.subject for other in self._declared):
                     raise UsageError(f"{registration.subject} is already declared here; choose another name")
                 if not self._is_hosting:
                     self._declared.append(registration)
@@ -117,7 +120,8 @@ class Registrar:
         Register the declared services, and all that are declared from now on.
 
         Args:
-            wait: Make the first attempt in this thread, and raise the first error. A service that fails remains pending.
+            wait: Make the first attempt in this thread, and raise the first error. A service that fails remains
+                pending.
         """
         with self._lock:
             if not self._is_hosting:
@@ -129,13 +133,19 @@ class Registrar:
                     raise error
 
     def register_now(self, subject: object) -> None:
-        """Carry out any pending registration under the name of the resource `subject`, and raise its error if it fails."""
+        """
+        Carry out any pending registration under the name of the resource `subject`, and raise its error if it fails.
+        """
         for registration in self._pending.copy():
             if getattr(registration.subject, "name", None) == getattr(subject, "name", ""):
                 self._attempt(registration)
 
     def register_pending(self) -> dict[Registration, Exception]:
-        """Attempt every pending registration, and return the errors of those that failed. Repeated errors are logged once."""
+        """
+        Attempt every pending registration, and return the errors of those that failed.
+
+        Repeated errors are logged once.
+        """
         errors = {}
         for registration in self._pending.copy():
             try:

@@ -7,8 +7,8 @@ A `Runtime` owns the driver and everything that depends on its session. Its stat
 
 A forked child, and `start()` after `close()`, continue with a new runtime: see `Runtime.successor`.
 
-A signal handler may use or close the cluster while the interrupted code is starting it. That is why the lock is reentrant, why
-`close` does not wait for it, and why `launch` checks again after it has created a driver.
+A signal handler may use or close the cluster while the interrupted code is starting it. That is why the lock is
+reentrant, why `close` does not wait for it, and why `launch` checks again after it has created a driver.
 """
 
 from __future__ import annotations
@@ -56,7 +56,11 @@ COMPONENT_TIMEOUT_SECONDS: Final = 1.0
 """How long each component may take to close. Anything that it still holds afterwards expires in the cluster."""
 
 OPEN_WARNING_COUNT: Final = 16
-"""The number of running cluster objects in one process that suggests a leak. Each uses about a dozen file descriptors."""
+"""
+The number of running cluster objects in one process that suggests a leak.
+
+Each uses about a dozen file descriptors.
+"""
 
 
 class _OpenRuntimes:
@@ -71,14 +75,19 @@ class _OpenRuntimes:
         self._warning_count = OPEN_WARNING_COUNT
 
     def add(self, runtime: Runtime) -> None:
-        """Track an open runtime. Log a warning if suspiciously many are open, and again each time their number doubles."""
+        """
+        Track an open runtime.
+
+        Log a warning if suspiciously many are open, and again each time their number doubles.
+        """
         self._runtimes.add(runtime)
         if (count := len(self._runtimes)) >= self._warning_count:
             self._warning_count = 2 * count
             log.warning(
-                "%d cluster objects are open in this process. Each keeps its threads, its file descriptors and a session "
-                "until close() is called, even if nothing refers to it. Create one cluster object and share it, or close "
-                "each one after use. The latest was started here:",
+                "%d cluster objects are open in this process. Each keeps its threads, "
+                "its file descriptors and a session "
+                "until close() is called, even if nothing refers to it. Create one cluster object and share it, or "
+                "close each one after use. The latest was started here:",
                 count,
                 stack_info=True,
                 extra={"event": "cluster.unclosed"},
@@ -142,7 +151,11 @@ class Runtime:
         self._last_driver: NodeDriver | None = None  # kept after an aborted start
 
     def successor(self, *, is_inherited: bool) -> Runtime:
-        """Return a new runtime for a forked child or a restart. If the parent's runtime is closed, so is the child's."""
+        """
+        Return a new runtime for a forked child or a restart.
+
+        If the parent's runtime is closed, so is the child's.
+        """
         stays_closed = is_inherited and self.state is not RuntimeState.OPEN
         return Runtime(
             self._node,
@@ -196,11 +209,7 @@ class Runtime:
         driver = self._make_driver(self._is_inherited)
         failed = self._last_driver
         # Writes to eventual maps need no session, so they survive a failed start. They must not survive a restore.
-        if (
-            failed
-            and failed.replica.written
-            and not isinstance(failed.fatal or failed.start_error, FatalError)
-        ):
+        if failed and failed.replica.written and not isinstance(failed.fatal or failed.start_error, FatalError):
             driver.replica = failed.replica
         return driver
 

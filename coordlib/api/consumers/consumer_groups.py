@@ -33,16 +33,7 @@ from coordlib.api.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.api.feeds.positions import (
-    distance,
-    earliest,
-    index_of,
-    just_before,
-    latest,
-    part_of,
-    reaches,
-    storable,
-)
+from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, part_of, reaches, storable
 from coordlib.api.recipes.groups import Roster
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, unique_name
 from coordlib.api.routing import shard_for
@@ -61,7 +52,11 @@ log = logging.getLogger("coordlib")
 
 PARTITIONS: Final = 32
 ROUND_MS: Final = 200
-"""How long a worker processes events before it acknowledges them all in one write. A running handler is allowed to finish."""
+"""
+How long a worker processes events before it acknowledges them all in one write.
+
+A running handler is allowed to finish.
+"""
 
 DELAY_MS_MAX: Final = 30_000
 POLL_SECONDS: Final = 0.05
@@ -99,9 +94,7 @@ class Claim(NamedTuple):
         if stored is None:
             return cls()
         owner, position, tried, attempts = decode_value(stored)
-        return cls(
-            owner, int(position), int(tried), tuple((int(event), number) for event, number in attempts)
-        )
+        return cls(owner, int(position), int(tried), tuple((int(event), number) for event, number in attempts))
 
     def encode(self) -> bytes:
         attempts = [[storable(event), number] for event, number in self.attempts]
@@ -185,9 +178,7 @@ class _GroupBase(Runner):
 
     def _position_gen(self) -> OpGen[int]:
         _, items = yield from self._spec.claims.read_gen()
-        return latest(
-            self._spec.after, earliest(Claim.of(items.get(partition)).position for partition in ALL)
-        )
+        return latest(self._spec.after, earliest(Claim.of(items.get(partition)).position for partition in ALL))
 
     def _lag_gen(self) -> OpGen[int]:
         position = yield from self._position_gen()
@@ -197,9 +188,7 @@ class _GroupBase(Runner):
         deadline_ms = deadline_of(self._node, timeout)
         check_gen = partial(ReplicatedStreams(self._node).check_position_gen, position)
         yield from retry_in_outage_gen(self._node, deadline_ms, check_gen)
-        while not reaches(
-            (yield from retry_in_outage_gen(self._node, deadline_ms, self._position_gen)), position
-        ):
+        while not reaches((yield from retry_in_outage_gen(self._node, deadline_ms, self._position_gen)), position):
             if self._node.clock() >= deadline_ms:
                 return False
             yield Pause(POLL_SECONDS)
@@ -212,16 +201,12 @@ class _GroupBase(Runner):
     def _replay_gen(self, position: int) -> OpGen[None]:
         parked, handlers = self._spec.parked, self._spec.handlers
         if (yield from parked.write_gen({}, [parked.has(str(position), None)])):
-            raise KeyMissing(
-                f"the group {self.name!r} has no parked event at position {position!r}", key=position
-            )
+            raise KeyMissing(f"the group {self.name!r} has no parked event at position {position!r}", key=position)
         reading = ReadingAll(self._node, None, just_before(position), False, 1, handlers.types)
         reading.shards = [index_of(position)]
         events = yield from reading.next_gen()
         if [event.position for event in events] != [position]:
-            raise UsageError(
-                f"the event at position {position} is no longer kept, or has no handler here: discard it"
-            )
+            raise UsageError(f"the event at position {position} is no longer kept, or has no handler here: discard it")
         yield from handlers.call_gen(events[0])
         yield from self._discard_gen(position)
 
@@ -325,7 +310,9 @@ class GroupWorker:
 
     @property
     def _is_present(self) -> bool:
-        """True if the worker's ephemeral key has been written and its session is still valid according to the local clock."""
+        """
+        True if the worker's ephemeral key has been written and its session is still valid according to the local clock.
+        """
         if self._ephemeral is None:
             return False
         request = self._ephemeral.request
@@ -333,9 +320,7 @@ class GroupWorker:
 
     def _claim(self, partition: str, owner: str, tried: int) -> Claim:
         done, tried = self._done[partition], latest(self._suspects[partition], tried)
-        attempts = {
-            event: number for event, number in self._attempts[partition].items() if not reaches(done, event)
-        }
+        attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
         self._attempts[partition] = attempts
         return Claim(owner, done, 0 if reaches(done, tried) else tried, tuple(attempts.items()))
 
@@ -345,12 +330,8 @@ class GroupWorker:
 
         Return False if the cluster refuses the write.
         """
-        claims = {
-            partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()
-        }
-        changes = {
-            partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)
-        }
+        claims = {partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()}
+        changes = {partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)}
         if changes and not (yield from self._write_gen(self._group.claims, changes, list(changes))):
             return False
         self._items.update(changes)
@@ -377,9 +358,7 @@ class GroupWorker:
         """Wait for events in the partitions `mine`, and process them until the round is over."""
         end_ms = FOREVER_MS
         while (now := self._clock()) < end_ms and not self.is_stopped:
-            waiting = {
-                partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now
-            }
+            waiting = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now}
             ready = [partition for partition in mine if partition not in waiting]
             if not ready:
                 yield Pause(ROUND_MS / 1000)
@@ -425,14 +404,16 @@ class GroupWorker:
                 raise
             # The backup captured the group's position later than it captured the events, which are on another shard. A
             # consumer group has no view to rebuild, so it can continue.
-            self._warn(
-                "has handled events that were lost in a restore, and continues with the new ones", error
-            )
+            self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
             self._events.seek(error.oldest - 1)
             return []
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
-        """Call the handler for `event` unless its attempts are used up. Return True if the event was processed or parked."""
+        """
+        Call the handler for `event` unless its attempts are used up.
+
+        Return True if the event was processed or parked.
+        """
         group = self._group
         failure: Exception
         if attempt > group.attempts:
@@ -512,7 +493,11 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         self._node.run(self._replay_gen(position))
 
     def discard(self, position: int) -> None:
-        """Remove the event at `position` from the parked events without processing it. The event remains in its stream."""
+        """
+        Remove the event at `position` from the parked events without processing it.
+
+        The event remains in its stream.
+        """
         self._node.run(self._discard_gen(position))
 
 

@@ -21,16 +21,17 @@ Handler: TypeAlias = Callable[..., object]
 
 def _not_awaited(handler: Handler) -> FlavourError:
     return FlavourError(
-        f"{handler!r} is async, and nothing would await it. Use a plain function, or a consumer group of an AsyncCluster"
+        f"{handler!r} is async, and nothing would await it. Use a plain function, "
+        "or a consumer group of an AsyncCluster"
     )
 
 
 def check_handler(handler: Handler, *, awaits: bool = False) -> None:
-    """Reject a handler whose body would never run: a generator function, or a coroutine function unless `awaits` is true."""
+    """
+    Reject a handler whose body would never run: a generator function, or a coroutine function unless `awaits` is true.
+    """
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-        raise UsageError(
-            f"{handler!r} has a `yield`, and nothing would iterate it. Use a function without one"
-        )
+        raise UsageError(f"{handler!r} has a `yield`, and nothing would iterate it. Use a function without one")
     if inspect.iscoroutinefunction(handler) and not awaits:
         raise _not_awaited(handler)
 
@@ -72,9 +73,7 @@ class Handlers:
         for kind, handler in handlers.items():
             for name in reader_of(kind)[0]:
                 if self._by_name.setdefault(name, handler) != handler:
-                    raise UsageError(
-                        f"handlers has two functions for events of type {name!r}: combine them into one"
-                    )
+                    raise UsageError(f"handlers has two functions for events of type {name!r}: combine them into one")
 
     def call(self, event: Event, *view: Any) -> None:
         call(self._by_name[event.type], event, *view)

@@ -33,14 +33,7 @@ from coordlib.api.streams.stream import Event
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.api.transactions.initiator import Options
 from coordlib.api.transactions.transaction import Transaction, new_transaction
-from coordlib.errors import (
-    ClusterClosed,
-    CoordError,
-    FlavourError,
-    ForkedError,
-    RevisionCompacted,
-    UsageError,
-)
+from coordlib.errors import ClusterClosed, CoordError, FlavourError, ForkedError, RevisionCompacted, UsageError
 from coordlib.operations.request import Do, OpGen
 from coordlib.txn.frameworks import like_a_request
 
@@ -65,7 +58,9 @@ LIVE_SECONDS: Final = 1.0
 """The largest delay at which a view counts as live. While events keep arriving, a view never catches up completely."""
 
 LOCK_SECONDS: Final = 1.0
-"""The timeout of each attempt to acquire the lock, which limits how long `close` takes while another process holds it."""
+"""
+The timeout of each attempt to acquire the lock, which limits how long `close` takes while another process holds it.
+"""
 
 POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
@@ -101,7 +96,8 @@ class View(Protocol):
 def _ahead(name: str, position: int) -> UsageError:
     return UsageError(
         f"the projection {name!r} was at position {position}, ahead of its cluster. The view has the events of "
-        "another cluster. The view would skip events, so it stays as it is. To rebuild it, empty its tables and delete its "
+        "another cluster. The view would skip events, so it stays as it is. To rebuild it, "
+        "empty its tables and delete its "
         f"row in coordlib_projections. If it only ran with a wrong cluster, set the row's position to {position}"
     )
 
@@ -238,9 +234,7 @@ class _ProjectionBase(Runner):
         def poll_gen() -> OpGen[bool]:
             return bool((yield Do(poll, partial(in_thread, poll))))
 
-        yield from retry_in_outage_gen(
-            node, deadline_ms, partial(ReplicatedStreams(node).check_position_gen, position)
-        )
+        yield from retry_in_outage_gen(node, deadline_ms, partial(ReplicatedStreams(node).check_position_gen, position))
         while not (yield from retry_in_outage_gen(node, deadline_ms, poll_gen)):
             if node.clock() >= deadline_ms:
                 return False
@@ -329,7 +323,8 @@ class _Worker:
         """
         Return the position from which to resume reading, given the stored checkpoint `position`.
 
-        Raise `RevisionCompacted` if the view includes events that were lost when the cluster was restored from a backup.
+        Raise `RevisionCompacted` if the view includes events that were lost when the cluster was restored from a
+        backup.
         """
         try:
             self._node.run(self._streams.check_position_gen(position))
@@ -339,9 +334,7 @@ class _Worker:
                 raise
             # The backup copied the shard with the stored position later than the shard with the events.
             # This projection has no view that could be rebuilt.
-            self._warn(
-                "has handled events that were lost in a restore, and continues with the new ones", error
-            )
+            self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
             return self._resumable(error.oldest - 1)
         return position
 
@@ -383,9 +376,7 @@ class _Worker:
         If a batch fails, the next round retries with a smaller one. The error is only raised for a batch of one event.
         """
         batch = self._events[: self._size]
-        position = (
-            fetched if len(batch) == len(self._events) else latest(self._mark.position, batch[-1].position)
-        )
+        position = fetched if len(batch) == len(self._events) else latest(self._mark.position, batch[-1].position)
         began = time.monotonic()
         try:
             self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, batch))
@@ -485,5 +476,9 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
         return await in_thread(self._lag)
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
-        """Wait until the view includes all events up to `position`, and return False on timeout. See `Projection.wait`."""
+        """
+        Wait until the view includes all events up to `position`, and return False on timeout.
+
+        See `Projection.wait`.
+        """
         return await self._node.arun(self._wait_gen(position, timeout))

@@ -200,13 +200,19 @@ class ThreadRunner(Runner):
     _is_closed = False
 
     def run(self) -> None:
-        """Process events on this thread until another thread or a signal handler calls `close`, or the cluster is closed."""
+        """
+        Process events on this thread until another thread or a signal handler calls `close`, or the cluster is closed.
+        """
         worker = self._worker = self._new_worker()
         if not self._is_closed:
             self._work(worker)
 
     def start(self) -> None:
-        """Start processing events on a background thread until `close` is called. Do nothing if it is already running."""
+        """
+        Start processing events on a background thread until `close` is called.
+
+        Do nothing if it is already running.
+        """
         if self._thread is not None and self._thread.is_alive() and not self._is_closed:
             return
         self._is_closed, self._worker = False, self._new_worker()
@@ -267,7 +273,11 @@ class TaskRunner(Runner, AsyncBlock):
         self._task()
 
     async def run(self) -> None:
-        """Process events until `close` is called or this task is cancelled. Unfinished events are delivered again later."""
+        """
+        Process events until `close` is called or this task is cancelled.
+
+        Unfinished events are delivered again later.
+        """
         await self._task()
 
     async def close(self) -> None:

@@ -29,7 +29,9 @@ __all__ = ["DatabaseView", "Mark", "overtaken"]
 ROWS_MAX: Final = 1000
 """The maximum number of events that are applied in one database transaction. It is large because commits are slow."""
 
-_ENDED: Final = "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
+_ENDED: Final = (
+    "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
+)
 _POSTGRESQL_NO_TABLE: Final = "42P01"
 _MARIADB_NO_TABLE: Final = 1146
 
@@ -105,12 +107,13 @@ class DatabaseView:
             return mariadb
         if "sqlite3" not in self._drivers:
             raise UsageError(
-                f"the projection {self._name!r} needs a connection of psycopg 3, PyMySQL or sqlite3; got {connection!r:.80}"
+                f"the projection {self._name!r} needs a connection of psycopg 3, PyMySQL or sqlite3; "
+                f"got {connection!r:.80}"
             )
         if connection.isolation_level is None or getattr(connection, "autocommit", False) is True:
             raise UsageError(
-                f"the projection {self._name!r} needs transactions, and its connection commits each statement: turn autocommit "
-                "off"
+                f"the projection {self._name!r} needs transactions, and its connection commits each statement: turn "
+                "autocommit off"
             )
         return None
 
@@ -144,9 +147,7 @@ class DatabaseView:
                 yield
         elif "psycopg" in self._drivers:
             # A commit evaluates the query of a cursor declared WITH HOLD, and this query is written to fail.
-            self._execute(
-                f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int"
-            )
+            self._execute(f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int")
             yield
             # An error here means that the transaction has failed or ended, which the commit will report.
             with suppress(self._connection.Error):
@@ -235,9 +236,7 @@ class DatabaseView:
             # Update the mark first, because that locks its row and stops other processes from changing the view before
             # the commit.
             if (old, before.is_live) == (new, after.is_live):  # MariaDB would report that no row was updated
-                self._execute(
-                    f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'"
-                )
+                self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
             else:
                 self._move(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
             for index, (old, new) in enumerate(others, 1):

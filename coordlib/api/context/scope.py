@@ -1,12 +1,12 @@
 """
 The scope of a transaction: which code is inside it, and what that code shares.
 
-A context variable holds a stack with one `TransactionBlock` for each `with cluster.transaction()` that the caller is in.
-Each block points to the `Scope` of its transaction, and a nested block that joins the outer one points to the same scope.
-Tasks and `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
+A context variable holds a stack with one `TransactionBlock` for each `with cluster.transaction()` that the caller is
+in. Each block points to the `Scope` of its transaction, and a nested block that joins the outer one points to the same
+scope. Tasks and `asyncio.to_thread` copy the context, so they are inside the same transaction. New threads are not.
 
-Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task that
-outlives its block stays in the closed scope, instead of falling back to writing directly.
+Invariant: code never writes to a transaction that can no longer commit without getting an error. That is why a task
+that outlives its block stays in the closed scope, instead of falling back to writing directly.
 
 `coordlib.api.transactions` begins and finishes transactions.
 """
@@ -72,7 +72,11 @@ _hook_tasks: Final[set[object]] = set()  # event loops keep only weak references
 
 
 def start_hook(result: Awaitable[object]) -> None:
-    """Await the result of an on-commit hook in a new task, and log its exception. Raise `FlavourError` without a loop."""
+    """
+    Await the result of an on-commit hook in a new task, and log its exception.
+
+    Raise `FlavourError` without a loop.
+    """
 
     async def finish() -> None:
         try:
@@ -81,9 +85,7 @@ def start_hook(result: Awaitable[object]) -> None:
             log.exception("an on_commit hook failed", extra={"event": "transaction.hook-failed"})
 
     if (loop := running_loop()) is None:
-        raise FlavourError(
-            "a hook returned a coroutine, which was not run: call on_commit() in the event loop"
-        )
+        raise FlavourError("a hook returned a coroutine, which was not run: call on_commit() in the event loop")
     _hook_tasks.add(task := loop.create_task(finish()))
     task.add_done_callback(_hook_tasks.discard)
 
@@ -112,14 +114,13 @@ class Scope:
         transaction: A function that returns the public transaction object, or None once the application has dropped it.
         revision: The revision of the replicated changes, once they are committed.
         enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
-        hook_context: Returns a context manager that surrounds each commit or abort hook, such as Flask's application context.
+        hook_context: Returns a context manager that surrounds each commit or abort hook, such as Flask's application
+            context.
         sessions: The ORM sessions that have been used, or None if there are none.
         request_outlasts_vote: True if a middleware will call `expire_sessions` once the rest of the request has run.
     """
 
-    def __init__(
-        self, node: Node, work: Work, buffer: WriteBuffer, role: ScopeRole, *, is_async: bool
-    ) -> None:
+    def __init__(self, node: Node, work: Work, buffer: WriteBuffer, role: ScopeRole, *, is_async: bool) -> None:
         self.node = node
         self.work = work
         self.buffer = buffer
@@ -169,22 +170,26 @@ class Scope:
     # -- ORM sessions
 
     def has_unfinished_sessions(self) -> bool:
-        """Return True if the application has begun work in an ORM session, and has neither committed nor discarded it."""
+        """
+        Return True if the application has begun work in an ORM session, and has neither committed nor discarded it.
+        """
         branches = [each.branch for each in self.work.participants if isinstance(each, LocalParticipant)]
-        return self._has_pending_changes() or any(
-            getattr(each, "has_unfinished_work", False) for each in branches
-        )
+        return self._has_pending_changes() or any(getattr(each, "has_unfinished_work", False) for each in branches)
 
     def _has_pending_changes(self) -> bool:
         return self.sessions is not None and self.sessions.has_pending_changes()
 
     def check_sessions(self) -> None:
-        """Prevent the commit if a session has changes in memory, which it could otherwise commit independently later."""
+        """
+        Prevent the commit if a session has changes in memory, which it could otherwise commit independently later.
+        """
         if self._has_pending_changes():
             self.work.doom(UNCOMMITTED)
 
     def expire_sessions(self) -> None:
-        """Keep the rows of a prepared branch, which may yet be rolled back, from reaching the next user of a session."""
+        """
+        Keep the rows of a prepared branch, which may yet be rolled back, from reaching the next user of a session.
+        """
         if self.sessions is not None:
             self.sessions.expire_objects()
 
@@ -258,9 +263,7 @@ class Scope:
             try:
                 yield from self._call_gen(hook, async_hook)
             except Exception:
-                log.exception(
-                    "an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"}
-                )
+                log.exception("an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"})
 
     def _call_gen(self, hook: Hook, async_hook: Hook | None) -> OpGen[None]:
         if self.is_async:
@@ -385,7 +388,9 @@ class TransactionBlock:
             current_block.set(block)
 
     def drop(self) -> None:
-        """Mark the transaction as abandoned, so that the next operation inside this block raises and leaves the block."""
+        """
+        Mark the transaction as abandoned, so that the next operation inside this block raises and leaves the block.
+        """
         self._state = _BlockState.DROPPED
 
     @property
@@ -407,7 +412,8 @@ class TransactionBlock:
         if self._state is _BlockState.DROPPED:
             current_block.set(self.outer)
             raise UsageError(
-                "this thread or task began a transaction, and dropped it without commit() or rollback(). That transaction "
+                "this thread or task began a transaction, and dropped it without commit() or rollback(). "
+                "That transaction "
                 "is rolled back, and this call did nothing. Use a `with` block, which always ends its transaction"
             )
         if self._state is _BlockState.RUNNING or self._token is None:

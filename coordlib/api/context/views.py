@@ -1,11 +1,12 @@
 """
 Noticing the exceptions that web frameworks turn into responses.
 
-A transaction that surrounds a framework's error handling sees only an ordinary response, and would commit a half-finished
-request. That applies to a callee, and to a transaction that the application begins in its own middleware.
+A transaction that surrounds a framework's error handling sees only an ordinary response, and would commit a
+half-finished request. That applies to a callee, and to a transaction that the application begins in its own middleware.
 
-In the second case we have no reference to the application, and no framework has a signal for a handled exception. So, as error
-trackers do, we wrap the methods through which exceptions pass. Outside a transaction, the wrappers have no effect.
+In the second case we have no reference to the application, and no framework has a signal for a handled exception. So,
+as error trackers do, we wrap the methods through which exceptions pass. Outside a transaction, the wrappers have no
+effect.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ Function = Callable[..., Any]
 
 
 def watch_views() -> None:
-    """Make the web frameworks that have been imported report exceptions to the current transaction. This is idempotent."""
+    """
+    Make the web frameworks that have been imported report exceptions to the current transaction.
+
+    This is idempotent.
+    """
     for name, hooks in _HOOKS.items():
         if name in sys.modules and name not in _watched:
             module = import_module(name)  # another thread may still be importing it
@@ -45,15 +50,13 @@ def _install(module: Any, hooks: dict[str, Callable[[Function], Function]]) -> N
             original = attrgetter(path)(module)
         except AttributeError:
             warnings.warn(
-                f"coordlib cannot see the exceptions of views, because this version of {module.__name__} has no {path}. "
-                "Decorate them with @cluster.transactional, so that a failed request does not commit",
+                f"coordlib cannot see the exceptions of views, because this version of {module.__name__} has no "
+                f"{path}. Decorate them with @cluster.transactional, so that a failed request does not commit",
                 RuntimeWarning,
                 stacklevel=1,
             )
         else:
-            setattr(
-                getattr(module, class_name) if class_name else module, name, wraps(original)(wrap(original))
-            )
+            setattr(getattr(module, class_name) if class_name else module, name, wraps(original)(wrap(original)))
 
 
 def _report(error: Exception) -> None:
@@ -75,7 +78,9 @@ def _wrap_dispatcher(dispatch: Function) -> Function:
 
 
 def _wrap_handler(handle: Function) -> Function:
-    """Wrap a function that a framework calls from an `except` clause, so that it reports the exception being handled."""
+    """
+    Wrap a function that a framework calls from an `except` clause, so that it reports the exception being handled.
+    """
 
     def report_and_handle(*arguments: Any, **options: Any) -> Any:
         if isinstance(error := sys.exception(), Exception):

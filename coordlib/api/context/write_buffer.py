@@ -18,13 +18,7 @@ from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.turns import Turn
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
-from coordlib.errors import (
-    ForkedError,
-    RevisionCompacted,
-    TransactionAborted,
-    TransactionConflict,
-    UsageError,
-)
+from coordlib.errors import ForkedError, RevisionCompacted, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.commands import Part
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
@@ -140,7 +134,9 @@ class WriteBuffer:
             self.shard = together(self.shard, node)
 
     def lock_taken(self) -> None:
-        """Record that a lock has been acquired, so that earlier reads are revalidated if they are repeated under the lock."""
+        """
+        Record that a lock has been acquired, so that earlier reads are revalidated if they are repeated under the lock.
+        """
         self._has_older_reads = self._pin is not None
         self.stop_waiting_for_turns()
 
@@ -240,9 +236,7 @@ class WriteBuffer:
                     gtid=b"",
                 )
             yield from turn.take_gen(self.shard, question)
-        return (
-            yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question))
-        )
+        return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
 
     def _fetch_gen(self, name: bytes, key: bytes) -> OpGen[tuple[bytes | None, int]]:
         question = Maps.get_versioned.part(name, key)
@@ -256,9 +250,7 @@ class WriteBuffer:
             value, _, mod, _, _ = yield from self._pin_gen(question)
         return value, mod
 
-    def scan_gen(
-        self, name: bytes, span: Span = EVERYTHING, limit: int | None = None
-    ) -> OpGen[dict[bytes, bytes]]:
+    def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
         start, stop = span
@@ -281,9 +273,7 @@ class WriteBuffer:
                 found[key] = value
         return dict(sorted(found.items())[:limit])
 
-    def _read_range_gen(
-        self, name: bytes, span: Span, limit: int | None
-    ) -> OpGen[tuple[dict[bytes, bytes], Part]]:
+    def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[tuple[dict[bytes, bytes], Part]]:
         """Read a range from the cluster, and return its items together with the condition that they are unchanged."""
         if self._pin is None:
             # A scan returns the map's revision, which may be old, whereas the snapshot needs the current revision.
@@ -304,8 +294,8 @@ class WriteBuffer:
     def _conflict(self, revision: int, subject: Part) -> TransactionConflict:
         self._subject = subject
         return TransactionConflict(
-            f"the transaction reads a change (revision {revision}) that is newer than its first read (revision {self._pin}); "
-            "run it again",
+            f"the transaction reads a change (revision {revision}) that is newer than its first read (revision "
+            f"{self._pin}); run it again",
             reason="conflict",
             gtid=b"",
         )
@@ -335,7 +325,8 @@ class WriteBuffer:
         """
         Buffer the write `part` to a counter, a stream or other state that is not a map.
 
-        `question` is the query that reads the same state. It serves as the key, so a later write replaces an earlier one.
+        `question` is the query that reads the same state. It serves as the key, so a later write replaces an earlier
+        one.
         """
         self._check_write(guard)
         self._parts[question] = part
@@ -381,12 +372,13 @@ class WriteBuffer:
             )
         if self.is_closed:
             raise UsageError(
-                "the transaction has ended, but this code is still in it. Begin a task that outlives the block before it, "
-                "or with context=contextvars.Context(); or ask for propagation='requires_new'"
+                "the transaction has ended, but this code is still in it. Begin a task that outlives the block before "
+                "it, or with context=contextvars.Context(); or ask for propagation='requires_new'"
             )
         if self._node.clock() >= self.expires_ms:
             raise TransactionAborted(
-                "the transaction was aborted (deadline): its timeout is over. If begin() began it, end it with rollback()",
+                "the transaction was aborted (deadline): its timeout is over. If begin() began it, "
+                "end it with rollback()",
                 reason="deadline",
                 gtid=b"",
             )
@@ -419,7 +411,11 @@ class WriteBuffer:
         return subject in self._parts or subject[1:] in self._writes
 
     def subject_of_conflict(self, failed: int) -> Part | None:
-        """Return the read that caused a conflict, or None. `failed` is the index of the commit's failed condition, or -1."""
+        """
+        Return the read that caused a conflict, or None.
+
+        `failed` is the index of the commit's failed condition, or -1.
+        """
         if failed < 0:
             return self._subject
         return list(self._read_conditions())[failed]

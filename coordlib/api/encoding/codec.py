@@ -192,9 +192,7 @@ def _tag(value: Any) -> cbor2.CBORTag:
         if value.utcoffset() is None:
             return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat()])
         if type(value.tzinfo) is ZoneInfo and value.tzinfo.key:
-            return cbor2.CBORTag(
-                OBJECT_TAG, ["python/datetime", value.isoformat(), value.tzinfo.key, value.fold]
-            )
+            return cbor2.CBORTag(OBJECT_TAG, ["python/datetime", value.isoformat(), value.tzinfo.key, value.fold])
         if datetime.fromisoformat(value.isoformat()) != value:  # PEP 495
             raise Unfit(
                 "the clocks of its time zone change then, so it equals no time with an offset; use ZoneInfo or UTC"
@@ -210,13 +208,13 @@ def _tag(value: Any) -> cbor2.CBORTag:
             raise Unfit(f"{value} is not a finite number; use None or a str")
         if len(digits) > DECIMAL_DIGITS_MAX or abs(exponent) > DECIMAL_EXPONENT_MAX:
             raise Unfit(
-                f"a Decimal may have {DECIMAL_DIGITS_MAX} digits and an exponent within {DECIMAL_EXPONENT_MAX} of zero; "
-                "round it, or use a str"
+                f"a Decimal may have {DECIMAL_DIGITS_MAX} digits and an exponent within {DECIMAL_EXPONENT_MAX} of "
+                "zero; round it, or use a str"
             )
         return cbor2.CBORTag(4, [exponent, int(Decimal((sign, digits, 0)))])
     raise Unfit(
-        f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, Decimal or "
-        "UUID, or give the map a value_type or a codec"
+        f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, "
+        "Decimal or UUID, or give the map a value_type or a codec"
     )
 
 
@@ -384,7 +382,11 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
 
 
 def encode_name(name: str, what: str) -> bytes:
-    """Validate and encode the name of a map, lock or similar object. `what` names the kind of object in error messages."""
+    """
+    Validate and encode the name of a map, lock or similar object.
+
+    `what` names the kind of object in error messages.
+    """
     if not isinstance(name, str) or not name:
         raise UsageError(f"the name of a {what} must be a non-empty str; got {name!r}")
     try:

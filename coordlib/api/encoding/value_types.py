@@ -188,16 +188,18 @@ def _convert_literal(options: tuple[Any, ...], value: Any, is_stored: bool) -> A
 
 
 def _convert_dict(arguments: tuple[Any, ...], value: Any, is_stored: bool) -> dict[Any, Any]:
-    """Convert the keys and values of a dict to or from their stored form. Integer keys are stored as strings, as in JSON."""
+    """
+    Convert the keys and values of a dict to or from their stored form.
+
+    Integer keys are stored as strings, as in JSON.
+    """
     key_kind, kind = (*arguments, Any, Any)[:2]
 
     def convert_key(key: Any) -> Any:
         try:
             key = _convert(key_kind, key, is_stored=is_stored)
         except Unfit as unfit:
-            is_number = (
-                type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
-            )
+            is_number = type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
             if not (is_stored and is_number):
                 raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
             return _convert(key_kind, int(key), is_stored=True)
@@ -381,16 +383,18 @@ field_names: Callable[[Any], Iterable[str] | None] = cache(_find_field_names)
 
 
 def _find_fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
-    """Return the type of each field of the class `kind`. If the class is generic, `arguments` are its type arguments."""
+    """
+    Return the type of each field of the class `kind`.
+
+    If the class is generic, `arguments` are its type arguments.
+    """
     names = field_names(kind)
     if names is None:
         raise _unknown(kind)
     try:
         hints = get_type_hints(kind)
     except NameError as error:
-        raise UsageError(
-            f"{error}, which {kind.__name__} needs. Define both in a module, not in a function"
-        ) from None
+        raise UsageError(f"{error}, which {kind.__name__} needs. Define both in a module, not in a function") from None
     except (TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(f"an annotation of {kind.__name__} is not a type: {error}") from None
     given = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
@@ -452,7 +456,9 @@ def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any,
 
 
 def _describe_default(kind: Any, default: Any, factory: Any) -> str:
-    """Return a field's encoded default value in hex, or "" if there is no constant default (a random id, for example)."""
+    """
+    Return a field's encoded default value in hex, or "" if there is no constant default (a random id, for example).
+    """
     with suppress(Exception):  # the application's factory may raise too
         values = (factory(), factory()) if callable(factory) else (default, default)
         first, second = (encode_value(_convert(kind, value, is_stored=False)) for value in values)
@@ -491,6 +497,6 @@ def _call(function: Callable[[], Any], what: str) -> Any:
 
 def _unknown(kind: Any) -> UsageError:
     return UsageError(
-        f"there is no way to store values of type {kind}: use a dataclass, a pydantic model or a msgspec struct, or give the "
-        "map a codec"
+        f"there is no way to store values of type {kind}: use a dataclass, a pydantic model or a msgspec struct, or "
+        "give the map a codec"
     )

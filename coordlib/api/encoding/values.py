@@ -32,7 +32,9 @@ else:
 
 
 class HasValues(Generic[K, V]):
-    """The base class of all maps, which holds the map's name and encodes and decodes its values with a type or a codec."""
+    """
+    The base class of all maps, which holds the map's name and encodes and decodes its values with a type or a codec.
+    """
 
     def __init__(self, name: str, codec: Codec | None, value_type: type[V] | None) -> None:
         if value_type is not None:
@@ -52,9 +54,7 @@ class HasValues(Generic[K, V]):
         except Exception as error:
             if isinstance(error, CoordError) or self._is_own_codec:
                 raise
-            raise UsageError(
-                f"the map's codec cannot encode the value: {error!r}. Nothing was sent"
-            ) from error
+            raise UsageError(f"the map's codec cannot encode the value: {error!r}. Nothing was sent") from error
         if type(data) is not bytes:
             raise UsageError(f"the map's codec must encode to bytes, not {type(data).__name__}")
         return data
@@ -77,7 +77,8 @@ class HasValues(Generic[K, V]):
 
     def _merge(self, key: K, stored: bytes | None, data: bytes) -> bytes:
         """
-        Return the new encoded value `data`, plus any fields of the `stored` value that the value class does not declare.
+        Return the new encoded value `data`, plus any fields of the `stored` value that the value class does not
+        declare.
 
         This keeps a write from erasing fields that another version of the application has stored.
 
@@ -98,15 +99,11 @@ class HasValues(Generic[K, V]):
         return versions.is_equal(self._codec, stored, expected)
 
     def _unfit(
-        self,
-        key: K,
-        data: bytes,
-        unfit: Unfit,
-        advice: str = "Nothing was written. Use the version that wrote it",
+        self, key: K, data: bytes, unfit: Unfit, advice: str = "Nothing was written. Use the version that wrote it"
     ) -> ValueUnreadable:
         return ValueUnreadable(
-            f"key {key!r} of map {self.name!r}: {unfit.place()} does not fit the map's value_type: {unfit.why}. {advice}, "
-            "or change the value by a map without a value_type",
+            f"key {key!r} of map {self.name!r}: {unfit.place()} does not fit the map's value_type: {unfit.why}. "
+            f"{advice}, or change the value by a map without a value_type",
             map=self.name,
             key=key,
             value=CANONICAL.decode(data),

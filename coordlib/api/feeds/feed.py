@@ -161,9 +161,7 @@ class ShardsFeed(Feed):
                 yield from super().fill_gen(until_ms)
                 return
             for index in range(count):
-                self._ask(
-                    index, deadline_ms if index else end_ms, is_early=not index and end_ms < deadline_ms
-                )
+                self._ask(index, deadline_ms if index else end_ms, is_early=not index and end_ms < deadline_ms)
             yield Join(self._add, end_ms)
         except NoQuorum:
             # No node thread completed them, perhaps because they belong to the parent process.
@@ -241,7 +239,11 @@ class FeedIteratorBase(Generic[T]):
         self._is_closed = False
 
     def close(self) -> None:
-        """Stop the iteration and wake any thread or task that is waiting in it. This method is thread-safe and idempotent."""
+        """
+        Stop the iteration and wake any thread or task that is waiting in it.
+
+        This method is thread-safe and idempotent.
+        """
         self._is_closed = True
         # The node is closed or belongs to the parent process, so nothing is waiting.
         with suppress(CoordError):
@@ -273,9 +275,7 @@ class FeedIteratorBase(Generic[T]):
 
     def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
         if not self._has_begun:
-            since = yield from self._now_gen(
-                deadline_ms or self._node.clock() + self._node.request_timeout_ms
-            )
+            since = yield from self._now_gen(deadline_ms or self._node.clock() + self._node.request_timeout_ms)
             if not self._has_begun:  # another task or the background query may have been faster
                 self._feed.since, self._has_begun = since, True
 

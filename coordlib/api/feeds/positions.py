@@ -44,12 +44,20 @@ def with_part(position: int, index: int, part: int) -> int:
 
 
 def index_of(position: int) -> int:
-    """Return the index of the highest non-zero part of `position`. For a single event, this is the index of its shard."""
+    """
+    Return the index of the highest non-zero part of `position`.
+
+    For a single event, this is the index of its shard.
+    """
     return max(0, position.bit_length() - 1) // _BITS
 
 
 def parts_of(position: int) -> list[int]:
-    """Split `position` into its per-shard parts, up to the last non-zero one. A negated position gives negated parts."""
+    """
+    Split `position` into its per-shard parts, up to the last non-zero one.
+
+    A negated position gives negated parts.
+    """
     if position < 0:
         return [-part for part in parts_of(-position)]
     return [part_of(position, index) for index in range(index_of(position) + 1)]
@@ -97,5 +105,9 @@ def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCom
 
 
 def storable(position: int) -> int | str:
-    """Convert `position` to a value that a map can store, using a string if it exceeds 64 bits. `int` converts it back."""
+    """
+    Convert `position` to a value that a map can store, using a string if it exceeds 64 bits.
+
+    `int` converts it back.
+    """
     return position if abs(position) <= _PART_MAX else str(position)

@@ -43,8 +43,9 @@ class Grant(ABC):
         with cluster.lock("report") as grant:
             reports.put("latest", build_report(), guard=grant)  # refused if the lock was lost
 
-    Its methods only read the local clock and never wait for the cluster. Any thread may call them. Because a process can be
-    paused right after a check, protect your writes with `guard=grant`, or send `token` to a store that rejects older tokens.
+    Its methods only read the local clock and never wait for the cluster. Any thread may call them. Because a process
+    can be paused right after a check, protect your writes with `guard=grant`, or send `token` to a store that rejects
+    older tokens.
 
     Attributes:
         name: The name of the lock.
@@ -97,7 +98,11 @@ class Grant(ABC):
 
     @abstractmethod
     def fence(self) -> Fence:
-        """Return the lock name and token that the cluster checks for `guard=grant`. Applications do not need to call this."""
+        """
+        Return the lock name and token that the cluster checks for `guard=grant`.
+
+        Applications do not need to call this.
+        """
 
 
 GrantCallback = Callable[[Grant], Any]
@@ -117,13 +122,21 @@ class GrantCallbacks:
 
 
 class _CallbackThread:
-    """The component that runs the callbacks of all locks. It has its own thread, because the node thread must not block."""
+    """
+    The component that runs the callbacks of all locks.
+
+    It has its own thread, because the node thread must not block.
+    """
 
     def __init__(self, node: Node) -> None:
         self.pool = WorkerPool("coordlib-callbacks", 1, idle_seconds=0.1)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
-        """Leave the pool open, because closing the session can still trigger callbacks. Its thread exits when it is idle."""
+        """
+        Leave the pool open, because closing the session can still trigger callbacks.
+
+        Its thread exits when it is idle.
+        """
 
 
 def _call(callback: GrantCallback, grant: Grant) -> None:

@@ -58,8 +58,9 @@ class Contender(NamedTuple):
 
     Attributes:
         owner: The name of its process, or "" if that process has died.
-        state: "holding" or "waiting"; "broken" if its process has not yet confirmed a break; "delayed" if its session has
-            expired and its `delay` is running; "finishing" if it was released but its transaction has not finished yet.
+        state: "holding" or "waiting"; "broken" if its process has not yet confirmed a break; "delayed" if its session
+            has expired and its `delay` is running; "finishing" if it was released but its transaction has not finished
+            yet.
         token: Its fencing token, or 0 for a waiter.
         held_seconds: The time since it was granted, or 0 for a waiter.
     """
@@ -81,9 +82,7 @@ def _read_info_gen(node: Node, key: bytes) -> OpGen[LockInfo]:
 
 
 def locked_gen(spec: LockSpec) -> OpGen[bool]:
-    (obstacle,) = yield from ask_gen(
-        spec.node, RequestKind.QUERY, Locks.obstacle.encode(spec.keys, spec.permits)
-    )
+    (obstacle,) = yield from ask_gen(spec.node, RequestKind.QUERY, Locks.obstacle.encode(spec.keys, spec.permits))
     return obstacle is not None
 
 

@@ -55,7 +55,8 @@ class _Reentrant(LockBase):
         if not is_nested and isinstance(owner, threading.Thread):
             # A worker may run all its jobs in one context, so the earlier acquire() may have served another request.
             raise UsageError(
-                f"this thread has already called acquire() on another object for rlock {self.name!r}, possibly for another "
+                f"this thread has already called acquire() on another object for rlock {self.name!r}, "
+                "possibly for another "
                 "job or request. Nest `with` blocks instead, or use cluster.lock() if the lock must outlast a job"
             )
         holds[0].acquisition.ensure_held()
@@ -75,9 +76,9 @@ class RLock(_Reentrant, Lock):
             with cluster.rlock("prices"):  # does not wait
                 ...
 
-    An inner acquisition sends no request and returns the same grant, or raises `LockLost` if the lock was lost. The options of
-    the outermost acquisition apply. Only the holder can release the lock. The holder is the thread that acquired it, or the
-    task if that thread runs an event loop, together with its `contextvars` context.
+    An inner acquisition sends no request and returns the same grant, or raises `LockLost` if the lock was lost. The
+    options of the outermost acquisition apply. Only the holder can release the lock. The holder is the thread that
+    acquired it, or the task if that thread runs an event loop, together with its `contextvars` context.
 
     .. versionadded:: 0.1
     """
@@ -129,8 +130,8 @@ class Semaphore(_Counting, Lock):
         with cluster.semaphore("calls-to-the-bank", 10):
             ...
 
-    Each permit is a grant with its own token, and becomes free again if its process dies. If processes disagree on the number
-    of permits, the smallest number among the holders and the caller applies.
+    Each permit is a grant with its own token, and becomes free again if its process dies. If processes disagree on the
+    number of permits, the smallest number among the holders and the caller applies.
 
     .. versionadded:: 0.1
     """
@@ -170,9 +171,7 @@ class _RWLockBase(Generic[L]):
     if not TYPE_CHECKING:  # so that a type checker still reports the mistake
 
         def __enter__(self, *exception: object) -> None:
-            raise UsageError(
-                f"rwlock {self.name!r} has two modes: use its read() or its write() for the block"
-            )
+            raise UsageError(f"rwlock {self.name!r} has two modes: use its read() or its write() for the block")
 
         __exit__ = __aenter__ = __aexit__ = __enter__
 
@@ -197,8 +196,8 @@ class RWLock(_RWLockBase[Lock]):
         with catalogue.write():
             ...
 
-    Readers and writers wait in the same queue, so neither can starve. A reader cannot become the writer without releasing the
-    lock first.
+    Readers and writers wait in the same queue, so neither can starve. A reader cannot become the writer without
+    releasing the lock first.
 
     .. versionadded:: 0.1
     """

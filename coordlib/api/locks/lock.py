@@ -5,8 +5,8 @@ Three kinds of objects take part:
 
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster and, if that succeeds, the application's `Grant`.
-* A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly one.
-  It is released when its last hold has ended and no transaction retains it (see `LockKeeper`).
+* A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly
+  one. It is released when its last hold has ended and no transaction retains it (see `LockKeeper`).
 
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
@@ -215,14 +215,14 @@ class Acquisition(Grant):
         if session is not None and session.state >= SessionState.LOST:
             # If the caller has lost another lock with that session, it must find out instead of continuing.
             held = [hold for hold in context_holds() if hold.is_open and hold.owner is self.owner]
-            if session.state is SessionState.CLOSED or any(
-                hold.acquisition.session is session for hold in held
-            ):
+            if session.state is SessionState.CLOSED or any(hold.acquisition.session is session for hold in held):
                 return False
         return self._node.clock() < self.deadline_ms
 
     def attempt_gen(self) -> OpGen[None]:
-        """Make a single attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors."""
+        """
+        Make a single attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors.
+        """
         try:
             self._become_held((yield from self._request_token_gen()))
         except BaseException:
@@ -293,9 +293,7 @@ class Acquisition(Grant):
             is_broken = session.notices.get(sequence, (0, False))[1]
             if is_broken or now >= self._expires_ms or not session.is_valid(now):
                 error_class = StaleGrant if is_broken else SessionExpired
-                raise error_class(
-                    f"lock {self.name!r} was granted, but lost before this process could use it"
-                )
+                raise error_class(f"lock {self.name!r} was granted, but lost before this process could use it")
             if self.spec.ttl_ms is not None:
                 self._expires_ms = min(self._expires_ms, now + self.spec.ttl_ms)
             self._state, self._token = _State.HELD, token
@@ -313,8 +311,8 @@ class Acquisition(Grant):
 
     def _unconfirmed_withdrawal(self) -> CommitTimeout:
         return CommitTimeout(
-            f"lock {self.name!r} was not granted in time, and the cluster has not confirmed the withdrawal. The request may "
-            "block others until the withdrawal arrives or its session expires",
+            f"lock {self.name!r} was not granted in time, and the cluster has not confirmed the withdrawal. The "
+            "request may block others until the withdrawal arrives or its session expires",
             lock=self.name,
         )
 
@@ -411,9 +409,7 @@ class Acquisition(Grant):
         try:
             is_pending = self._state in (_State.REQUESTED, _State.QUEUED)
             has_session = request.view is None or request.view.state < SessionState.LOST
-            if request is not self._request or not (
-                has_session and (is_pending or self._state is _State.HELD)
-            ):
+            if request is not self._request or not (has_session and (is_pending or self._state is _State.HELD)):
                 return FOREVER_MS
             if self._expires_ms == FOREVER_MS:
                 reply = (self._wait or request).reply
@@ -471,7 +467,11 @@ class Acquisition(Grant):
             return len(self._users)
 
     def release_gen(self) -> OpGen[bool]:
-        """Release the lock and wait for the confirmation. Return False if the cluster reports that it was no longer held."""
+        """
+        Release the lock and wait for the confirmation.
+
+        Return False if the cluster reports that it was no longer held.
+        """
         self._state = _State.RELEASING
         try:
             (was,) = commands.decode_reply((yield self.release_request(self._node.request_timeout_ms)))
@@ -479,9 +479,7 @@ class Acquisition(Grant):
             self.abandon()
             if self.session.state >= SessionState.LOST:
                 return False
-            self._warn(
-                "lock.release-late", "the release is not confirmed yet, and is retried in the background"
-            )
+            self._warn("lock.release-late", "the release is not confirmed yet, and is retried in the background")
             return True
         except BaseException:
             self.abandon()
@@ -490,7 +488,9 @@ class Acquisition(Grant):
         return bool(was == AcquisitionState.HELD)
 
     def release_request(self, timeout_ms: int) -> Request:
-        """Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it."""
+        """
+        Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it.
+        """
         body, deadline_ms = self._release_command(self._request.sequence), self._node.clock() + timeout_ms
         return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
 
@@ -536,8 +536,8 @@ def cancel_task(grant: Grant) -> None:
     """
     Cancel the asyncio task that holds a lock. Pass this function as `on_lost=`.
 
-    The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of `CancelledError`.
-    A task that has released the lock in the meantime is not cancelled.
+    The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
+    `CancelledError`. A task that has released the lock in the meantime is not cancelled.
 
     .. versionadded:: 0.1
     """
@@ -608,9 +608,7 @@ class Hold:
         is_block: True while a `with` block is running that will end the hold.
     """
 
-    def __init__(
-        self, lock: object, owner: Owner | None, acquisition: Acquisition, *, is_block: bool
-    ) -> None:
+    def __init__(self, lock: object, owner: Owner | None, acquisition: Acquisition, *, is_block: bool) -> None:
         self.lock = lock
         self.owner = owner
         self.acquisition = acquisition
@@ -627,7 +625,11 @@ class Hold:
         return "this process" if self.owner is None else f"this process (task {self.owner.get_name()!r})"
 
     def begin(self, acquisition: Acquisition) -> None:
-        """Attach this hold to `acquisition`. This is called again if the lock is released and reacquired inside a block."""
+        """
+        Attach this hold to `acquisition`.
+
+        This is called again if the lock is released and reacquired inside a block.
+        """
         if acquisition is not self.acquisition:
             if self.is_open:
                 self.abandon()  # the lost grant that this one replaces
@@ -646,9 +648,7 @@ class Hold:
         """
         acquisition = self.acquisition
         if acquisition.session.state is SessionState.INHERITED:
-            raise ForkedError(
-                f"lock {acquisition.name!r} belongs to the parent process: acquire it again in this one"
-            )
+            raise ForkedError(f"lock {acquisition.name!r} belongs to the parent process: acquire it again in this one")
         if (keeper := _current_keeper(acquisition.spec.node)) is not None and self.is_open:
             keeper.keep(acquisition)
         was_held = acquisition.state != GrantState.LOST
@@ -690,7 +690,8 @@ class LockBase:
         self._spec = spec
         self._node = spec.node
         self._new_acquisition = new_acquisition
-        # Several threads share these. The dicts are ordered sets, oldest first, and are copied before they are iterated.
+        # Several threads share these. The dicts are ordered sets, oldest first, and are copied before they are
+        # iterated.
         self._pending: dict[Acquisition, None] = {}
         self._holds: dict[Hold, None] = {}
         self._blocks: dict[Hold, bool] = {}  # entered, and not claimed by an exit yet
@@ -714,8 +715,8 @@ class LockBase:
         """
         Stop every thread and task that is currently waiting for this lock object. Any thread may call it.
 
-        Their `acquire()` returns None, and their `with` statement raises `LockCancelled`. A caller that is granted the lock at
-        the same moment keeps it. Later acquisitions are not affected.
+        Their `acquire()` returns None, and their `with` statement raises `LockCancelled`. A caller that is granted the
+        lock at the same moment keeps it. Later acquisitions are not affected.
         """
         for acquisition in self._pending.copy():
             acquisition.cancel()
@@ -731,7 +732,9 @@ class LockBase:
     # -- acquiring
 
     def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
-        """Interpret the arguments of `acquire` as `threading.Lock` does, except that -1 means the lock's own timeout."""
+        """
+        Interpret the arguments of `acquire` as `threading.Lock` does, except that -1 means the lock's own timeout.
+        """
         if timeout == -1 or (timeout is None and not blocking):
             return self._spec.timeout if blocking else 0
         if not blocking:
@@ -774,16 +777,16 @@ class LockBase:
         """Add the lock's current holder to the message of `error`. This costs an extra request to the cluster."""
         grants = list(self._node.driver.view.grants.values())
         holds = [hold for grant in grants if isinstance(grant, Acquisition) for hold in grant.holds]
-        return inspection.explain_gen(
-            self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds}
-        )
+        return inspection.explain_gen(self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds})
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
         """Return the acquisition through which `owner` already holds this reentrant lock, or None if there is none."""
         return None
 
     def _vacant_block(self, owner: Owner) -> Hold | None:
-        """Find a running `with` block of `owner` whose lock was released or lost, so that `acquire()` can restore it."""
+        """
+        Find a running `with` block of `owner` whose lock was released or lost, so that `acquire()` can restore it.
+        """
         for hold in self._own_holds(owner):
             if hold.is_block and (not hold.is_open or (hold.acquisition.lost and not self._nests)):
                 return hold
@@ -834,13 +837,15 @@ class LockBase:
                 return
         if any(hold.is_open for hold in self._holds.copy()):
             raise NotHolder(
-                f"lock {self.name!r} is held by another thread or task, and was not released. To hand a lock over, call "
-                "acquire() on a new lock object, and pass that object to the thread or task that will release it"
+                f"lock {self.name!r} is held by another thread or task, and was not released. To hand a lock over, "
+                "call acquire() on a new lock object, and pass that object to the thread or task that will release it"
             )
         raise NotHolder(f"lock {self.name!r} cannot be released, because the caller does not hold it")
 
     def _warn_of_early_release(self) -> None:
-        """Warn if the lock is about to be released before a framework, such as Django, has committed its pending work."""
+        """
+        Warn if the lock is about to be released before a framework, such as Django, has committed its pending work.
+        """
         for framework in frameworks:
             if (why := framework.explain_early_release()) and _current_keeper(self._node) is None:
                 # Between here and the application are the operation, two drivers and the lock's own method.
@@ -848,10 +853,12 @@ class LockBase:
 
     def _claim_block(self) -> Hold:
         """
-        Remove and return the hold of the `with` block that is being exited, which is normally the caller's innermost one.
+        Remove and return the hold of the `with` block that is being exited, which is normally the caller's innermost
+        one.
 
-        Generators and thread pools can exit blocks in any order and on any thread, so there may be several candidates. Those
-        that have lost the lock come first, because releasing a grant that another block still uses would admit a second holder.
+        Generators and thread pools can exit blocks in any order and on any thread, so there may be several candidates.
+        Those that have lost the lock come first, because releasing a grant that another block still uses would admit a
+        second holder.
         """
         blocks = list(self._blocks)
         if len(blocks) > 1:
@@ -877,9 +884,7 @@ class LockBase:
         hold.abandon()
         if error is None or not isinstance(failure, CoordError):
             raise failure
-        log.warning(
-            "lock %r: %s", self.name, failure, extra={"event": "lock.release-failed", "lock": self.name}
-        )
+        log.warning("lock %r: %s", self.name, failure, extra={"event": "lock.release-failed", "lock": self.name})
 
 
 class Lock(LockBase):
@@ -891,9 +896,9 @@ class Lock(LockBase):
         with cluster.lock("invoices", timeout=5) as grant:
             invoices.put("next", 1042, guard=grant)
 
-    Waiters are served in the order in which they arrive. The lock is not reentrant, so a second acquisition waits even if it
-    comes from the same thread. Threads may share a lock object. The lock belongs to the session of this process: if the
-    process dies or cannot reach the cluster for `session_ttl` seconds, the lock is lost.
+    Waiters are served in the order in which they arrive. The lock is not reentrant, so a second acquisition waits even
+    if it comes from the same thread. Threads may share a lock object. The lock belongs to the session of this process:
+    if the process dies or cannot reach the cluster for `session_ttl` seconds, the lock is lost.
 
     Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
     `LockLost` if the lock was lost, unless the block is already raising another exception.
@@ -921,17 +926,19 @@ class Lock(LockBase):
         """
         Acquire the lock and return the grant, or return None after a timeout or `cancel()`.
 
-        After None or an exception the request is withdrawn, so the lock is not granted later. The wait continues through an
-        outage of the cluster. If this process's session expires, it takes a new place at the end of the queue.
+        After None or an exception the request is withdrawn, so the lock is not granted later. The wait continues
+        through an outage of the cluster. If this process's session expires, it takes a new place at the end of the
+        queue.
 
         Args:
             blocking: Whether to wait if the lock is held.
-            timeout: The number of seconds to wait for other holders, or None for no limit. The default is the timeout of the
-                lock object. In addition, each reply of the cluster may take up to `request_timeout`.
+            timeout: The number of seconds to wait for other holders, or None for no limit. The default is the timeout
+                of the lock object. In addition, each reply of the cluster may take up to `request_timeout`.
 
         Raises:
             NoQuorum: The cluster was unreachable until the timeout. Nothing was requested.
-            CommitTimeout, LeadershipLost: The cluster did not answer. A grant that arrives late is released automatically.
+            CommitTimeout, LeadershipLost: The cluster did not answer. A grant that arrives late is released
+                automatically.
             SessionExpired: The session expired, and either the timeout is over or the caller lost another lock with it.
             StaleGrant: The lock was broken as soon as it was granted.
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
@@ -945,9 +952,9 @@ class Lock(LockBase):
         """
         Release the lock that the calling thread acquired.
 
-        A thread that has never acquired through this lock object may release for another thread, as with `threading.Lock`.
-        It releases the oldest acquisition that is not a `with` block. If the cluster is unreachable, the release is retried
-        in the background.
+        A thread that has never acquired through this lock object may release for another thread, as with
+        `threading.Lock`. It releases the oldest acquisition that is not a `with` block. If the cluster is unreachable,
+        the release is retried in the background.
 
         Args:
             wait: Whether to return only once other processes can see the release.
@@ -974,14 +981,14 @@ class Lock(LockBase):
         """
         Take the lock away from all its holders, in any process. Return True if it had any.
 
-        Each holder's process marks the grant as lost, calls `on_lost` and confirms, even if the holding thread hangs. This
-        method waits for those confirmations. If a process does not answer, the lock passes on when its session expires.
-        A `delay` that is running ends immediately.
+        Each holder's process marks the grant as lost, calls `on_lost` and confirms, even if the holding thread hangs.
+        This method waits for those confirmations. If a process does not answer, the lock passes on when its session
+        expires. A `delay` that is running ends immediately.
 
         Args:
             timeout: The number of seconds to wait for the holders, or None for no limit.
-            force: Pass the lock on without waiting. A holder may then still believe that it has the lock, so only tokens and
-                guards protect the data.
+            force: Pass the lock on without waiting. A holder may then still believe that it has the lock, so only
+                tokens and guards protect the data.
 
         Raises:
             CommitTimeout: A holder did not confirm in time. The lock stays broken, and will pass on later.

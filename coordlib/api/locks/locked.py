@@ -24,7 +24,9 @@ T = TypeVar("T")
 
 
 class _SingleUse(LockBase):
-    """A lock object that is used for a single block, so that everything it holds can be released when the block ends."""
+    """
+    A lock object that is used for a single block, so that everything it holds can be released when the block ends.
+    """
 
     def try_enter_gen(self) -> OpGen[Grant | None]:
         """Acquire the lock for a `with` block and return the grant, or return None if the lock is busy."""
@@ -70,9 +72,7 @@ class _TryLockBase(Generic[L]):
 
     def _try_acquire_gen(self) -> OpGen[Grant | None]:
         if self._is_used:
-            raise UsageError(
-                "the result of try_lock() serves only one block: call try_lock() again for each one"
-            )
+            raise UsageError("the result of try_lock() serves only one block: call try_lock() again for each one")
         self._is_used = True
         self._grant = yield from self._lock.try_enter_gen()
         return self._grant
@@ -182,10 +182,14 @@ def locked(
 
 
 def _refuse_template(name: str, function: Callable[..., object]) -> None:
-    """Reject a name such as "order-{number}". Other libraries fill in the argument, but here all calls would share one lock."""
+    """
+    Reject a name such as "order-{number}".
+
+    Other libraries fill in the argument, but here all calls would share one lock.
+    """
     for field in re.findall(r"\{(\w+)", name):
         if inspect.isfunction(function) and field in inspect.signature(function).parameters:
             raise UsageError(
-                f"the lock name {name!r} is not a template. To use the argument {field!r}, pass a function that has the same "
-                "parameters as the decorated one and returns the name"
+                f"the lock name {name!r} is not a template. To use the argument {field!r}, pass a function that has "
+                "the same parameters as the decorated one and returns the name"
             )

@@ -57,7 +57,11 @@ class LockSpec(NamedTuple):
 
 
 class _TimeoutTooLarge(ConfigError, OverflowError):
-    """Raised when a lock's timeout is too large. It is also an OverflowError, for compatibility with `threading.Lock`."""
+    """
+    Raised when a lock's timeout is too large.
+
+    It is also an OverflowError, for compatibility with `threading.Lock`.
+    """
 
 
 def lock_spec(
@@ -71,7 +75,11 @@ def lock_spec(
     on_lost: GrantCallback | None = None,
     on_suspended: GrantCallback | None = None,
 ) -> LockSpec:
-    """Validate the arguments of a single lock and return its `LockSpec`. Raise `UsageError` if an argument is invalid."""
+    """
+    Validate the arguments of a single lock and return its `LockSpec`.
+
+    Raise `UsageError` if an argument is invalid.
+    """
     key = encode_name(name, "lock")
     name = key.decode()  # a plain str, even if it was an enum
     if type(permits) is not int or not 1 <= permits <= SHARED:

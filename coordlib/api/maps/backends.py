@@ -75,9 +75,7 @@ class MapReads(Protocol):
     def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
         """Return up to `limit` keys in `span`, in sorted order."""
 
-    def items_gen(
-        self, span: Span = EVERYTHING, limit: int | None = None
-    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+    def items_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[tuple[bytes, bytes]]]:
         """Return up to `limit` (key, value) pairs in `span`, in key order."""
 
 
@@ -91,13 +89,9 @@ class MapBackend(MapReads, Protocol):
     def stored_gen(self, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
         """Return the current values of `keys` in preparation for a write, bypassing any local copy of the map."""
 
-    def put_gen(
-        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
-    ) -> OpGen[int]: ...
+    def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]: ...
 
-    def insert_gen(
-        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
-    ) -> OpGen[int]:
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
         """
         Create `key` and return the revision of the change.
 
@@ -115,9 +109,7 @@ class MapBackend(MapReads, Protocol):
     def setdefault_gen(self, key: bytes, value: bytes, ttl_ms: int | None) -> OpGen[bytes]:
         """Set `key` to `value` if it is missing, and return the value that the key has afterwards."""
 
-    def update_gen(
-        self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None
-    ) -> OpGen[int]: ...
+    def update_gen(self, items: Mapping[bytes, bytes], guard: EncodedGuard, ttl_ms: int | None) -> OpGen[int]: ...
 
     def clear_gen(self) -> OpGen[int]:
         """Remove all keys and return how many there were."""
@@ -169,7 +161,9 @@ class ReplicatedMap:
         return self._query(Maps.get_versioned.encode(self.name, key))
 
     def ttl_gen(self, key: bytes, expected: bytes | None = None) -> OpGen[tuple[bool, float | None]]:
-        """Return whether the key exists (with the `expected` value, if given), and its remaining ttl in seconds or None."""
+        """
+        Return whether the key exists (with the `expected` value, if given), and its remaining ttl in seconds or None.
+        """
         body = Maps.ttl.encode(self.name, key, expected)
         exists, ttl_ms = yield from ask_gen(self._node, RequestKind.QUERY, body)  # never from a local copy
         return exists, None if ttl_ms is None else _decode_ttl(self._node, ttl_ms)
@@ -185,27 +179,19 @@ class ReplicatedMap:
     def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
         return (yield from scan_gen(self._query, self.name, span, limit, keys_only=True))[1]
 
-    def items_gen(
-        self, span: Span = EVERYTHING, limit: int | None = None
-    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+    def items_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[tuple[bytes, bytes]]]:
         _, flat = yield from scan_gen(self._query, self.name, span, limit, keys_only=False)
         return zip(flat[::2], flat[1::2], strict=True)
 
     def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
         if ttl_ms is not None:
-            return (
-                yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=False)
-            )
+            return (yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=False))
         (revision,) = yield from self._command(Maps.put.encode_guarded(guard, self.name, key, value))
         return int(revision)
 
-    def insert_gen(
-        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
-    ) -> OpGen[int]:
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
         if ttl_ms is not None:
-            return (
-                yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=True)
-            )
+            return (yield from self.put_expiring_gen(key, value, KeyExpiry(ttl_ms, False), guard, is_new=True))
         (revision,) = yield from self._command(Maps.insert.encode_guarded(guard, self.name, key, value))
         return int(revision)
 
@@ -294,9 +280,7 @@ class LocalMap(ReplicatedMap):
     def _reach_gen(self, revision: int) -> OpGen[None]:
         return reach_gen(self.node, self.name, revision)
 
-    def insert_gen(
-        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
-    ) -> OpGen[int]:
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
         try:
             return (yield from super().insert_gen(key, value, guard, ttl_ms))
         except KeyExists as error:
@@ -366,9 +350,7 @@ class PastMapReads:
     def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
         return (yield from self._scan_gen(span, limit, keys_only=True))[1]
 
-    def items_gen(
-        self, span: Span = EVERYTHING, limit: int | None = None
-    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+    def items_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[tuple[bytes, bytes]]]:
         _, flat = yield from self._scan_gen(span, limit, keys_only=False)
         return zip(flat[::2], flat[1::2], strict=True)
 
@@ -405,17 +387,13 @@ class TransactionMap:
     def keys_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[bytes]]:
         return (yield from self._buffer.scan_gen(self._name, span, limit))
 
-    def items_gen(
-        self, span: Span = EVERYTHING, limit: int | None = None
-    ) -> OpGen[Iterable[tuple[bytes, bytes]]]:
+    def items_gen(self, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[Iterable[tuple[bytes, bytes]]]:
         return (yield from self._buffer.scan_gen(self._name, span, limit)).items()
 
     def put_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
         return self.update_gen({key: value}, guard, ttl_ms)
 
-    def insert_gen(
-        self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None
-    ) -> OpGen[int]:
+    def insert_gen(self, key: bytes, value: bytes, guard: EncodedGuard, ttl_ms: int | None = None) -> OpGen[int]:
         if (yield from self.get_gen(key)) is not None:
             raise KeyExists(f"key {decode_key(key)!r} is there already")
         return (yield from self.update_gen({key: value}, guard, ttl_ms))

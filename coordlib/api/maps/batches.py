@@ -184,9 +184,7 @@ class _BatchBase:
         if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
             return _Step(Maps.delete_key.part(*self._place(item)))
         if isinstance(item, Put):
-            part = Maps.put_key.part(
-                *self._place(item), item.map._encode(item.value), encode_ttl(self._node, item.ttl)
-            )
+            part = Maps.put_key.part(*self._place(item), item.map._encode(item.value), encode_ttl(self._node, item.ttl))
             return _Step(part, item.map if item.map._has_classes else None)
         raise UsageError(f"a write must be a Put or a Delete; got {item!r}")
 
@@ -211,9 +209,7 @@ class _BatchBase:
             raise UsageError(_IN_TRANSACTION)
         stored = yield from self._stored_gen()
         conditions = [_as_stored(step, stored) for step in self._conditions]
-        then, otherwise = (
-            [_merged(step, stored) for step in steps] for steps in (self._then, self._otherwise)
-        )
+        then, otherwise = ([_merged(step, stored) for step in steps] for steps in (self._then, self._otherwise))
         if not (self._then or self._otherwise or self._guards):
             query = Transactions.read.encode(conditions)
             failed, revision = yield from ask_gen(self._node, RequestKind.QUERY, query)

@@ -1,4 +1,8 @@
-"""Replicated counters. Like a map, a counter delegates to one of two backends: the cluster or the current transaction."""
+"""
+Replicated counters.
+
+Like a map, a counter delegates to one of two backends: the cluster or the current transaction.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,9 @@ class CounterBackend(Protocol):
     def value_gen(self) -> OpGen[int]: ...
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
-        """Add `amount` and return the new value, or None if the value will not be known until the transaction commits."""
+        """
+        Add `amount` and return the new value, or None if the value will not be known until the transaction commits.
+        """
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]: ...
 
@@ -146,7 +152,11 @@ class Counter(_CounterBase):
     """
 
     def value(self) -> int:
-        """Return the current value. Inside a transaction, this is the snapshot value plus the transaction's own changes."""
+        """
+        Return the current value.
+
+        Inside a transaction, this is the snapshot value plus the transaction's own changes.
+        """
         return self._node.run(self._value_gen())
 
     def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:

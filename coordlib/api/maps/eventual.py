@@ -18,15 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordlib.api.base import NOT_GIVEN, Node, Revision, deadline_of
 from coordlib.api.context.scope import current_buffer
-from coordlib.api.encoding.codec import (
-    EVERYTHING,
-    Codec,
-    Unfit,
-    decode_key,
-    encode_key,
-    encode_name,
-    key_range,
-)
+from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, encode_name, key_range
 from coordlib.api.encoding.values import HasValues, K, V
 from coordlib.api.encoding.versions import merge_all
 from coordlib.api.maps.map import updated_items
@@ -36,14 +28,7 @@ from coordlib.config.model import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
 from coordlib.eventual.clock import milliseconds_of
 from coordlib.eventual.replica import Contents, Replica, Watcher
-from coordlib.eventual.strategies import (
-    STRATEGIES,
-    Causal,
-    CounterStrategy,
-    LastWriterWins,
-    Stamp,
-    strategy_number,
-)
+from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp, strategy_number
 from coordlib.operations.request import Join, OpGen, Request, run, wake_all
 from coordlib.wire.messages import RequestKind
 
@@ -76,12 +61,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     """The base class of `EventualMap` and `AsyncEventualMap`, which contains all the non-blocking methods."""
 
     def __init__(
-        self,
-        node: Node,
-        name: str,
-        resolve: str | None,
-        codec: Codec | None = None,
-        value_type: type[V] | None = None,
+        self, node: Node, name: str, resolve: str | None, codec: Codec | None = None, value_type: type[V] | None = None
     ) -> None:
         super().__init__(name, codec, value_type)
         encode_name(name, "map")  # raises if the name is invalid
@@ -240,13 +220,10 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             self._write(key, lambda state, stamp: strategy.merge(state, strategy.put(data, stamp, ttl_ms)))
             return
         if ttl is not None:
-            raise UsageError(
-                f"ttl= needs resolve='last-writer-wins'; map {self.name!r} has {self._resolve!r}"
-            )
+            raise UsageError(f"ttl= needs resolve='last-writer-wins'; map {self.name!r} has {self._resolve!r}")
         if not isinstance(strategy, Causal):
             raise UsageError(
-                "a counter cannot be set, because additions by other processes would be lost: use "
-                "add(key, amount)"
+                "a counter cannot be set, because additions by other processes would be lost: use add(key, amount)"
             )
         if strategy.keeps_all:
             if not isinstance(value, list | tuple | set | frozenset):
@@ -370,7 +347,9 @@ CLOSE_CHECK_MS: Final = 1000
 
 
 class _ReplicaWatchBase(_WatchBase[K, V]):
-    """The base class for watches of eventual maps, which follow this process's replica instead of querying the cluster."""
+    """
+    The base class for watches of eventual maps, which follow this process's replica instead of querying the cluster.
+    """
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None) -> None:
         if key is not NOT_GIVEN and prefix is not None:
@@ -421,7 +400,9 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         return self._watcher.taken
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
-        """Do nothing, because watches of eventual maps never reload and need not track the keys that they have reported."""
+        """
+        Do nothing, because watches of eventual maps never reload and need not track the keys that they have reported.
+        """
 
     def _wait_gen(self) -> OpGen[None]:
         node, replica, watcher = self._node, self._replica, self._watcher
@@ -438,8 +419,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         while not watcher.taken and not self._is_closed:
             if _replica_of(node) is not replica:
                 raise ForkedError(
-                    "this watch was started before a fork or a restart and no longer receives changes: "
-                    "start a new one"
+                    "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
             with suppress(NoQuorum):  # nothing has changed yet
                 yield Join(poll, node.clock() + CLOSE_CHECK_MS)

@@ -9,16 +9,7 @@ The classes in this module encode keys and values, pass them to a backend (see `
 
 from __future__ import annotations
 
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    ItemsView,
-    Iterator,
-    KeysView,
-    Mapping,
-    MutableMapping,
-    ValuesView,
-)
+from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from datetime import UTC, datetime
 from functools import partial
 from itertools import starmap
@@ -70,7 +61,9 @@ _NONE: Never = cast("Never", None)
 
 
 class VersionedValue(NamedTuple, Generic[V]):
-    """A value together with the revisions at which its key was created and last modified, and the key's version number."""
+    """
+    A value together with the revisions at which its key was created and last modified, and the key's version number.
+    """
 
     value: V
     create_revision: Revision
@@ -86,9 +79,7 @@ def is_sequential(consistency: str, resolve: str | None = None) -> bool:
         UsageError: The consistency level is unknown, or `resolve` was given although only eventual maps accept it.
     """
     if consistency not in ("linearizable", "sequential"):
-        raise UsageError(
-            f"consistency must be 'linearizable', 'sequential' or 'eventual'; got {consistency!r}"
-        )
+        raise UsageError(f"consistency must be 'linearizable', 'sequential' or 'eventual'; got {consistency!r}")
     if resolve is not None:
         raise UsageError(f"resolve= needs consistency='eventual': a {consistency} map has no conflicts")
     return consistency == "sequential"
@@ -172,9 +163,7 @@ class _MapBase(HasValues[K, V]):
     def _reads(self) -> MapReads:
         return self._backend
 
-    def _get_gen(
-        self, key: K, default: DefaultOrNone, revision: int | None = None
-    ) -> OpGen[V | DefaultOrNone]:
+    def _get_gen(self, key: K, default: DefaultOrNone, revision: int | None = None) -> OpGen[V | DefaultOrNone]:
         reads = self._reads if revision is None else self._reads_at(revision)
         return self._found((yield from reads.get_gen(encode_key(key))), key, default)
 
@@ -194,9 +183,7 @@ class _MapBase(HasValues[K, V]):
                 rows, is_more = yield from ask_gen(self._node, RequestKind.QUERY, body)
                 for revision, time_ms, value in rows:
                     time = None if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
-                    found.append(
-                        Version(revision, time, ABSENT if value is None else self._decode(key, value))
-                    )
+                    found.append(Version(revision, time, ABSENT if value is None else self._decode(key, value)))
                 if not is_more:
                     break
                 at = rows[-1][0] - 1
@@ -206,14 +193,10 @@ class _MapBase(HasValues[K, V]):
 
     def _keep_history_gen(self, changes: int | None, seconds: float | None) -> OpGen[None]:
         if changes is not None and (type(changes) is not int or changes < 0):
-            raise UsageError(
-                f"changes= must be a non-negative integer, or None for the default; got {changes!r}"
-            )
+            raise UsageError(f"changes= must be a non-negative integer, or None for the default; got {changes!r}")
         age_ms = None if seconds is None else milliseconds(seconds, "seconds", high=10**12)
         yield from ask_gen(
-            self._node,
-            RequestKind.COMMAND,
-            Maps.keep_history.encode(self._replicated.name, changes, age_ms),
+            self._node, RequestKind.COMMAND, Maps.keep_history.encode(self._replicated.name, changes, age_ms)
         )
 
     def _get_versioned_gen(self, key: K) -> OpGen[VersionedValue[V] | None]:
@@ -235,9 +218,7 @@ class _MapBase(HasValues[K, V]):
 
     def _check_outside(self, method: str) -> None:
         if self._backend is not self._replicated:
-            raise UsageError(
-                f"{method} does not work in a transaction: call it before the transaction begins"
-            )
+            raise UsageError(f"{method} does not work in a transaction: call it before the transaction begins")
 
     def _watch_arguments(
         self, key: K, prefix: str | bytes | None, since: int | None
@@ -296,9 +277,7 @@ class _MapBase(HasValues[K, V]):
         encoded_guard, ttl_ms = guard_of(guard, self._node), encode_ttl(self._node, ttl)
         if ephemeral:
             self._check_outside("ephemeral=True")
-            put = self._replicated.put_expiring_gen(
-                *item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new
-            )
+            put = self._replicated.put_expiring_gen(*item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new)
         elif is_new:
             put = self._backend.insert_gen(*item, encoded_guard, ttl_ms)
         else:
@@ -318,9 +297,7 @@ class _MapBase(HasValues[K, V]):
                 "add() cannot be used because the map's codec does not store plain integers: use "
                 "compare_and_set() or a transaction"
             )
-        return self._backend.add_gen(
-            encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl)
-        )
+        return self._backend.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
 
     def _delete_gen(self, key: K, guard: Guard | None) -> OpGen[bool]:
         return self._backend.delete_gen(encode_key(key), guard_of(guard, self._node))
@@ -374,11 +351,7 @@ class _MapBase(HasValues[K, V]):
             (stored,) = yield from self._backend.stored_gen([key_data])
             if self._is_equal(stored, old):
                 old, data = stored, data and self._merge(key, stored, data)
-        return (
-            yield from self._backend.compare_and_set_gen(
-                key_data, old, data, guard_of(guard, self._node), ttl_ms
-            )
-        )
+        return (yield from self._backend.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node), ttl_ms))
 
 
 class _PastBase(_MapBase[K, V]):
@@ -590,11 +563,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         return Watch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 
     def wait_for(
-        self,
-        key: K,
-        predicate: Callable[[V], object] | Absent | None = None,
-        *,
-        timeout: float | None = None,
+        self, key: K, predicate: Callable[[V], object] | Absent | None = None, *, timeout: float | None = None
     ) -> V:
         """
         Wait until `key` exists and its value satisfies `predicate`, then return that value.
@@ -625,13 +594,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         self._node.run(self._put_gen(key, value, None))
 
     def put(
-        self,
-        key: K,
-        value: V,
-        *,
-        guard: Guard | None = None,
-        ttl: float | None = None,
-        ephemeral: bool = False,
+        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """
         Set `key` to `value` and return the revision of the change.
@@ -658,13 +621,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral))
 
     def insert(
-        self,
-        key: K,
-        value: V,
-        *,
-        guard: Guard | None = None,
-        ttl: float | None = None,
-        ephemeral: bool = False,
+        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """
         Create `key`, which must not exist yet, and return the revision of the change. See `put` for the arguments.
@@ -698,14 +655,16 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """Remove `key` and return True if it existed."""
         return self._node.run(self._delete_gen(key, guard))
 
-    def pop(
-        self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard | None = None
-    ) -> V | DefaultOrNothing:
+    def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard | None = None) -> V | DefaultOrNothing:
         """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
         return self._node.run(self._pop_gen(key, default, guard))
 
     def popitem(self) -> tuple[K, V]:
-        """Atomically remove an arbitrary item and return it as a (key, value) pair. Raise KeyMissing if the map is empty."""
+        """
+        Atomically remove an arbitrary item and return it as a (key, value) pair.
+
+        Raise KeyMissing if the map is empty.
+        """
         return self._node.run(self._popitem_gen())
 
     def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
@@ -713,13 +672,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         return self._node.run(self._setdefault_gen(key, default, ttl))
 
     def update(
-        self,
-        other: Any = NOT_GIVEN,
-        /,
-        *,
-        guard: Guard = NOT_GIVEN,
-        ttl: float | None = NOT_GIVEN,
-        **pairs: Any,
+        self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any
     ) -> None:
         """
         Set several keys atomically. This accepts the same arguments as `dict.update`, up to 4,096 keys and 4 MiB.
@@ -742,13 +695,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         self._node.run(self._clear_gen())
 
     def compare_and_set(
-        self,
-        key: K,
-        expected: V | Absent,
-        new: V | Absent,
-        *,
-        guard: Guard | None = None,
-        ttl: float | None = None,
+        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard | None = None, ttl: float | None = None
     ) -> bool:
         """
         Set `key` to `new` if its current value is `expected`, and return True if the comparison succeeded.
@@ -829,8 +776,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
 
     def __bool__(self) -> bool:
         raise FlavourError(
-            "an AsyncMap cannot be tested for emptiness without waiting: use `await m.size()`, or `m is "
-            "not None`"
+            "an AsyncMap cannot be tested for emptiness without waiting: use `await m.size()`, or `m is not None`"
         )
 
     async def get(
@@ -881,11 +827,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         return AsyncWatch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 
     async def wait_for(
-        self,
-        key: K,
-        predicate: Callable[[V], object] | Absent | None = None,
-        *,
-        timeout: float | None = None,
+        self, key: K, predicate: Callable[[V], object] | Absent | None = None, *, timeout: float | None = None
     ) -> V:
         """Wait until `key` exists and its value satisfies `predicate`, then return that value. See `Map.wait_for`."""
         return await self._node.arun(self._wait_for_gen(key, predicate, timeout))
@@ -895,32 +837,18 @@ class AsyncMap(_AsyncMapReader[K, V]):
         return await self._node.arun(self._revision_gen())
 
     async def put(
-        self,
-        key: K,
-        value: V,
-        *,
-        guard: Guard | None = None,
-        ttl: float | None = None,
-        ephemeral: bool = False,
+        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """Set `key` to `value` and return the revision of the change. See `Map.put`."""
         return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral))
 
     async def insert(
-        self,
-        key: K,
-        value: V,
-        *,
-        guard: Guard | None = None,
-        ttl: float | None = None,
-        ephemeral: bool = False,
+        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """Create `key`, or raise KeyExists if it already exists. See `Map.insert`."""
         return await self._node.arun(self._insert_gen(key, value, guard, ttl, ephemeral))
 
-    async def add(
-        self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None
-    ) -> int:
+    async def add(self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None) -> int:
         """Atomically add `amount` to an integer value and return the new value. See `Map.add`."""
         return await self._node.arun(self._add_gen(key, amount, guard, ttl))
 
@@ -935,7 +863,11 @@ class AsyncMap(_AsyncMapReader[K, V]):
         return await self._node.arun(self._pop_gen(key, default, guard))
 
     async def popitem(self) -> tuple[K, V]:
-        """Atomically remove an arbitrary item and return it as a (key, value) pair. Raise KeyMissing if the map is empty."""
+        """
+        Atomically remove an arbitrary item and return it as a (key, value) pair.
+
+        Raise KeyMissing if the map is empty.
+        """
         return await self._node.arun(self._popitem_gen())
 
     async def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
@@ -943,13 +875,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         return await self._node.arun(self._setdefault_gen(key, default, ttl))
 
     async def update(
-        self,
-        other: Any = NOT_GIVEN,
-        /,
-        *,
-        guard: Guard = NOT_GIVEN,
-        ttl: float | None = NOT_GIVEN,
-        **pairs: Any,
+        self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any
     ) -> None:
         """Set several keys atomically. See `Map.update`."""
         await self._node.arun(self._update_gen(other, pairs, guard, ttl))
@@ -959,13 +885,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         await self._node.arun(self._clear_gen())
 
     async def compare_and_set(
-        self,
-        key: K,
-        expected: V | Absent,
-        new: V | Absent,
-        *,
-        guard: Guard | None = None,
-        ttl: float | None = None,
+        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard | None = None, ttl: float | None = None
     ) -> bool:
         """Set `key` to `new` if its current value is `expected`. See `Map.compare_and_set`."""
         return await self._node.arun(self._compare_and_set_gen(key, expected, new, guard, ttl))

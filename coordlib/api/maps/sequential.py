@@ -59,13 +59,7 @@ def _is_constant(value: object) -> bool:
 class _SequentialBase(_MapBase[K, V]):
     """The base class of `SequentialMap` and `AsyncSequentialMap`, which reads from this process's copy of the map."""
 
-    def __init__(
-        self,
-        node: Node,
-        name: str,
-        codec: Codec | None = None,
-        value_type: type[V] | None = None,
-    ) -> None:
+    def __init__(self, node: Node, name: str, codec: Codec | None = None, value_type: type[V] | None = None) -> None:
         node = shard_for(node, name)
         super().__init__(node, name, codec, value_type)
         self._local = self._replicated = LocalMap(node, self._replicated.name)
@@ -93,7 +87,11 @@ class _SequentialBase(_MapBase[K, V]):
             return self._decode_record(key, record)
 
     def _decode_record(self, key: K, record: bytes) -> V:
-        """Decode the value in `record`. Small values are cached, because decoding dominates the cost of a local read."""
+        """
+        Decode the value in `record`.
+
+        Small values are cached, because decoding dominates the cost of a local read.
+        """
         packed = self._packed.get(record)
         if packed is not None:
             copy: V = marshal.loads(packed)

@@ -1,4 +1,8 @@
-"""Watches, which deliver every change to a range of keys once and in order. `feeds.feed` resumes them after failures."""
+"""
+Watches, which deliver every change to a range of keys once and in order.
+
+`feeds.feed` resumes them after failures.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +17,7 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.base import (
-    ABSENT,
-    Absent,
-    Node,
-    Revision,
-    ask_gen,
-    deadline_of,
-    ensure_running,
-    retry_in_outage_gen,
-)
+from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, ensure_running, retry_in_outage_gen
 from coordlib.api.context.write_buffer import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key, encode_name
 from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
@@ -158,9 +153,7 @@ def wait_for_gen(
                 if predicate is None or _is_true(predicate(value)):
                     return value
         if node.clock() >= until_ms:
-            raise WaitTimeout(
-                f"key {decode_key(key)!r} did not reach the expected state within {timeout:g} s"
-            )
+            raise WaitTimeout(f"key {decode_key(key)!r} did not reach the expected state within {timeout:g} s")
 
 
 def _is_true(result: object) -> bool:
@@ -168,9 +161,7 @@ def _is_true(result: object) -> bool:
     if isawaitable(result):
         if iscoroutine(result):
             result.close()
-        raise FlavourError(
-            "the predicate of wait_for() is not awaited: pass a plain function, without `async`"
-        )
+        raise FlavourError("the predicate of wait_for() is not awaited: pass a plain function, without `async`")
     return bool(result)
 
 
@@ -185,9 +176,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _gap = 0  # the revision before the last reload
     _unfinished: Change[K, V] | None = None  # its callback has not returned yet, so a forked child repeats it
 
-    def __init__(
-        self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]
-    ) -> None:
+    def __init__(self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since must be a revision, as returned by `revision()`; got {since!r}")
         super().__init__(node, MapFeed(node, encode_name(name, "map"), span, since or 0), False)
@@ -269,9 +258,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         for name, function in (("on_change", on_change), ("on_reload", on_reload or on_change)):
             _check_callable(function, name)
             if iscoroutinefunction(function) and not self.needs_loop:
-                raise FlavourError(
-                    f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function"
-                )
+                raise FlavourError(f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function")
         self._on_change, self._on_reload, self._reported_keys = on_change, on_reload, set()
 
     def _call_back_gen(self) -> OpGen[None]:
@@ -289,9 +276,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 self._log("a change could not be read and was skipped")
             except RevisionCompacted as error:
                 is_compacted = True
-                self._warn(
-                    "watch.reloaded", "changes were missed, so the current values are reported instead", error
-                )
+                self._warn("watch.reloaded", "changes were missed, so the current values are reported instead", error)
             except (NoQuorum, Overloaded) as error:
                 if stalled_at != self.revision:
                     self._warn("watch.stalled", "waiting until a member is reachable again", error)
@@ -341,14 +326,10 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             self._log("the callback failed")
 
     def _log(self, text: str) -> None:
-        log.exception(
-            "watch of map %r: %s", self._name, text, extra={"event": "watch.failed", "map": self._name}
-        )
+        log.exception("watch of map %r: %s", self._name, text, extra={"event": "watch.failed", "map": self._name})
 
     def _warn(self, event: str, text: str, error: CoordError) -> None:
-        log.warning(
-            "watch of map %r: %s (%s)", self._name, text, error, extra={"event": event, "map": self._name}
-        )
+        log.warning("watch of map %r: %s (%s)", self._name, text, error, extra={"event": event, "map": self._name})
 
 
 async def _call_in_task(callback: Callable[[], object]) -> None:
@@ -393,9 +374,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     _thread: threading.Thread | None = None  # runs the callbacks
 
     def _begin(
-        self,
-        on_change: Callable[[Change[K, V]], object] | None,
-        on_reload: Callable[[], object] | None = None,
+        self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
         self._set_callbacks(on_change, on_reload)
         self._node.run(self._begin_gen())
@@ -434,9 +413,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     _task: asyncio.Task[None] | None = None  # runs the callbacks
 
     def _begin(
-        self,
-        on_change: Callable[[Change[K, V]], object] | None,
-        on_reload: Callable[[], object] | None = None,
+        self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
         self._set_callbacks(on_change, on_reload)
         self._begin_soon()

@@ -80,9 +80,7 @@ class _BarrierBase:
         if action is not None and not callable(action):
             raise UsageError(f"action must be a function without arguments; got {action!r:.50}")
         if iscoroutinefunction(action) and not isinstance(self, AsyncBarrier):
-            raise FlavourError(
-                "action is a coroutine function: use an AsyncCluster, or give a plain function"
-            )
+            raise FlavourError("action is a coroutine function: use an AsyncCluster, or give a plain function")
         deadline_of(node, timeout)  # validates the timeout
         self.name = plain_name(name)
         self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
@@ -176,12 +174,14 @@ class _BarrierBase:
                         )
                     until_ms = give_up_ms  # the next changes will show why this party was removed
             if node.clock() >= give_up_ms:
-                raise CommitTimeout(
-                    f"barrier {self.name!r}: no answer in time; the others may have passed it"
-                )
+                raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
 
     def _open_gen(self, parties: list[str]) -> OpGen[bool]:
-        """Run the action and let `parties` pass. Return False if one of them has left or the barrier has been broken."""
+        """
+        Run the action and let `parties` pass.
+
+        Return False if one of them has left or the barrier has been broken.
+        """
         prefix = self._prefix
         if self._action is not None:
             try:
@@ -254,11 +254,19 @@ class Barrier(_BarrierBase):
         return self._node.run(self._wait_gen(unique_name(), timeout))
 
     def abort(self) -> None:
-        """Break the barrier, so that current and future waits fail. It stays broken until `reset()`, even across restarts."""
+        """
+        Break the barrier, so that current and future waits fail.
+
+        It stays broken until `reset()`, even across restarts.
+        """
         self._node.run(self._abort_gen())
 
     def reset(self) -> None:
-        """Return the barrier to its empty, unbroken state. Parties that are currently waiting get a BrokenBarrierError."""
+        """
+        Return the barrier to its empty, unbroken state.
+
+        Parties that are currently waiting get a BrokenBarrierError.
+        """
         self._node.run(self._reset_gen())
 
     @property

@@ -17,13 +17,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar,
 
 from coordlib.api.base import AsyncBlock, Node, Token, ask_gen
 from coordlib.api.decorators import check_function, check_result
-from coordlib.api.encoding.codec import (
-    NAME_SIZE_BYTES_MAX,
-    decode_value,
-    encode_key,
-    encode_name,
-    encode_value,
-)
+from coordlib.api.encoding.codec import NAME_SIZE_BYTES_MAX, decode_value, encode_key, encode_name, encode_value
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
 from coordlib.api.locks.inspection import info_gen
@@ -33,14 +27,7 @@ from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds, plain_name
-from coordlib.errors import (
-    CoordError,
-    KeyExists,
-    LockLost,
-    NotHolder,
-    SessionExpired,
-    UsageError,
-)
+from coordlib.errors import CoordError, KeyExists, LockLost, NotHolder, SessionExpired, UsageError
 from coordlib.machine.locks import Locks
 from coordlib.operations.request import OpGen, Pause
 from coordlib.wire.messages import RequestKind
@@ -85,9 +72,7 @@ class _Campaign(Acquisition):
     grant is released or lost.
     """
 
-    def __init__(
-        self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None
-    ) -> None:
+    def __init__(self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None) -> None:
         super().__init__(spec, timeout, owner)
         self._candidate = candidate
         self._announcement: EphemeralKey | None = None
@@ -328,7 +313,9 @@ class LeaderOnly:
         self._key = lock_spec(node, _lock_name(self._name)).keys[0]
 
     def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
-        """Return the leader's grant if it belongs to this process, False if another process leads, or None if none does."""
+        """
+        Return the leader's grant if it belongs to this process, False if another process leads, or None if none does.
+        """
         for _ in range(_POLLS_MAX):
             holder, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
             session = self._node.driver.view
@@ -356,9 +343,7 @@ class LeaderOnly:
         return grant or None
 
     @overload
-    def __call__(
-        self, function: Callable[P, Coroutine[Any, Any, T]]
-    ) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
 
     @overload
     def __call__(self, function: Callable[P, T]) -> Callable[P, T | None]: ...

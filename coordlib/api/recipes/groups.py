@@ -150,7 +150,11 @@ class _Membership:
 
 
 class _Memberships:
-    """A `Node.component` that tracks the membership of each group object in this process. A forked child starts with none."""
+    """
+    A `Node.component` that tracks the membership of each group object in this process.
+
+    A forked child starts with none.
+    """
 
     def __init__(self, node: Node) -> None:
         self.by_group: dict[_GroupBase, _Membership] = {}

@@ -1,11 +1,12 @@
 """
 Leases: exclusive claims that outlive the process that acquired them.
 
-A lease is one entry with a ttl in the map "coordlib.lease". The entry's key is the name of the lease, and its value is the
-random key of the current holder. Acquiring inserts the entry, and the revision of that write is the fencing token. Extending
-and releasing compare the value in the same log entry, so a stale key cannot affect a later holder.
+A lease is one entry with a ttl in the map "coordlib.lease". The entry's key is the name of the lease, and its value is
+the random key of the current holder. Acquiring inserts the entry, and the revision of that write is the fencing token.
+Extending and releasing compare the value in the same log entry, so a stale key cannot affect a later holder.
 
-Source: the same scheme as Redis's `SET name key NX PX ttl`, with the tokens of Kleppmann, "How to do distributed locking".
+Source: the same scheme as Redis's `SET name key NX PX ttl`, with the tokens of Kleppmann, "How to do distributed
+locking".
 """
 
 from __future__ import annotations
@@ -18,15 +19,7 @@ from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import undo_write, unique_name
 from coordlib.api.routing import shard_for
-from coordlib.errors import (
-    CoordError,
-    DefiniteError,
-    KeyExists,
-    LeadershipLost,
-    SessionExpired,
-    StaleGrant,
-    UsageError,
-)
+from coordlib.errors import CoordError, DefiniteError, KeyExists, LeadershipLost, SessionExpired, StaleGrant, UsageError
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen, Request, Withdrawal, start
@@ -84,9 +77,7 @@ class _LeaseBase:
             raise self._stale()
 
     def _release_gen(self, key: str) -> OpGen[None]:
-        if not (
-            yield from self._map.compare_and_set_gen(self._entry, _encode_lease_key(key), None, None, None)
-        ):
+        if not (yield from self._map.compare_and_set_gen(self._entry, _encode_lease_key(key), None, None, None)):
             raise self._stale()
 
     def _remaining_gen(self, key: str | None) -> OpGen[float | None]:
@@ -99,21 +90,23 @@ class _LeaseBase:
     def _ttl_ms(self, ttl: float) -> int:
         ttl_ms = encode_ttl(self._node, ttl)
         if ttl_ms is None:
-            raise UsageError(
-                "a lease needs a ttl in seconds, because nothing else would end it if its holder dies"
-            )
+            raise UsageError("a lease needs a ttl in seconds, because nothing else would end it if its holder dies")
         return ttl_ms
 
     def _stale(self) -> StaleGrant:
         return StaleGrant(
-            f"this key does not hold lease {self.name!r}, so nothing was changed. The lease has expired or was released, "
-            "and another process may hold it now",
+            f"this key does not hold lease {self.name!r}, so nothing was changed. The lease has expired or was "
+            "released, and another process may hold it now",
             lease=self.name,
         )
 
 
 def _undo_acquire_gen(request: Request, place: tuple[bytes, bytes], value: bytes) -> OpGen[None]:
-    """Release the lease if `request` has acquired it. A lease outlives its session, so this continues in later sessions."""
+    """
+    Release the lease if `request` has acquired it.
+
+    A lease outlives its session, so this continues in later sessions.
+    """
     step: Request = Withdrawal(request, partial(undo_write, place, value))
     while True:
         try:
@@ -142,13 +135,13 @@ class Lease(_LeaseBase):
 
         cluster.lease("rebuild-index").release(key)  # in the worker
 
-    Unlike a lock, a lease does not belong to a process. It survives the exit or the crash of the process that acquired it, and
-    ends only when it is released or its ttl runs out. It has no queue, and its holder is not notified when it expires. A lease
-    and a lock with the same name do not exclude each other. Its methods take effect immediately, even inside a transaction,
-    and a rollback does not undo them.
+    Unlike a lock, a lease does not belong to a process. It survives the exit or the crash of the process that acquired
+    it, and ends only when it is released or its ttl runs out. It has no queue, and its holder is not notified when it
+    expires. A lease and a lock with the same name do not exclude each other. Its methods take effect immediately, even
+    inside a transaction, and a rollback does not undo them.
 
-    Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise `CommitTimeout`
-    or `LeadershipLost`, after which the change may or may not have happened.
+    Every method may raise `NoQuorum`, after which nothing has changed. The methods that write may also raise
+    `CommitTimeout` or `LeadershipLost`, after which the change may or may not have happened.
 
     .. versionadded:: 0.1
     """
@@ -157,8 +150,8 @@ class Lease(_LeaseBase):
         """
         Acquire the lease and return its key and token, or return None without waiting if it is held.
 
-        If the outcome is unknown or the call is interrupted, the lease is released again in the background. If that fails,
-        for example because this process exits before the cluster is back, it expires after `ttl`.
+        If the outcome is unknown or the call is interrupted, the lease is released again in the background. If that
+        fails, for example because this process exits before the cluster is back, it expires after `ttl`.
 
         Args:
             ttl: The number of seconds after which the lease expires, up to 30 years. It never expires earlier, but may
@@ -168,7 +161,8 @@ class Lease(_LeaseBase):
 
     def extend(self, key: str, *, ttl: float) -> None:
         """
-        Make the lease expire `ttl` seconds from now, instead of at its current deadline. The key and the token stay the same.
+        Make the lease expire `ttl` seconds from now, instead of at its current deadline. The key and the token stay the
+        same.
 
         Raises:
             StaleGrant: `key` does not hold the lease. Nothing was changed.
@@ -180,7 +174,8 @@ class Lease(_LeaseBase):
         Release the lease, so that it can be acquired again.
 
         Raises:
-            StaleGrant: `key` does not hold the lease, because it has expired or was already released. Nothing was changed.
+            StaleGrant: `key` does not hold the lease, because it has expired or was already released. Nothing was
+                changed.
         """
         self._node.run(self._release_gen(key))
 

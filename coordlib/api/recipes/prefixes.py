@@ -27,16 +27,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
-__all__ = [
-    "AsyncObserver",
-    "EphemeralKey",
-    "Items",
-    "KeyPrefix",
-    "Observer",
-    "WatchCache",
-    "undo_write",
-    "unique_name",
-]
+__all__ = ["AsyncObserver", "EphemeralKey", "Items", "KeyPrefix", "Observer", "WatchCache", "undo_write", "unique_name"]
 
 T = TypeVar("T")
 
@@ -76,7 +67,9 @@ class KeyPrefix:
         return str(decode_key(key)).removeprefix(self._prefix)
 
     def has(self, item: str, value: bytes | None) -> Part:
-        """Return a condition for `write_gen` that holds if `item` has `value`, or if it is absent and `value` is None."""
+        """
+        Return a condition for `write_gen` that holds if `item` has `value`, or if it is absent and `value` is None.
+        """
         return Maps.key_equals.part(*self.place(item), value)
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:
@@ -96,11 +89,13 @@ class KeyPrefix:
         return revision, {self.item_of(key): record[VALUE_AT:] for record, key in records}
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
-        """Apply `changes` atomically if all `conditions` hold, and return True on success. A None value deletes an item."""
+        """
+        Apply `changes` atomically if all `conditions` hold, and return True on success.
+
+        A None value deletes an item.
+        """
         writes = [
-            Maps.delete_key.part(*self.place(item))
-            if value is None
-            else Maps.put_key.part(*self.place(item), value)
+            Maps.delete_key.part(*self.place(item)) if value is None else Maps.put_key.part(*self.place(item), value)
             for item, value in changes.items()
         ]
         body = Transactions.decide.encode(b"", conditions=conditions, writes=writes, otherwise=())
@@ -133,7 +128,11 @@ class EphemeralKey:
         yield self.request
 
     def remove_gen(self) -> OpGen[None]:
-        """Remove the key and wait for confirmation. If this raises, the caller must yield `withdrawal()` to clean up."""
+        """
+        Remove the key and wait for confirmation.
+
+        If this raises, the caller must yield `withdrawal()` to clean up.
+        """
         if self.request.reply is None:
             yield self.withdrawal()
         yield from self._prefix.write_gen({self._item: None}, [self._prefix.has(self._item, self._value)])
@@ -226,7 +225,11 @@ class WatchCache:
 
 
 class _ObserverBase(FeedIteratorBase[T]):
-    """The base class of `Observer` and `AsyncObserver`. `show` converts the raw items into the state that the user sees."""
+    """
+    The base class of `Observer` and `AsyncObserver`.
+
+    `show` converts the raw items into the state that the user sees.
+    """
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         self._cache = WatchCache(prefix)

@@ -1,5 +1,6 @@
 """
-The mechanism by which the scheduler adapters share runs between processes. See docs/internals/adr/0029-claiming-runs.md.
+The mechanism by which the scheduler adapters share runs between processes. See
+docs/internals/adr/0029-claiming-runs.md.
 
 A map stores a record of the last run of each job. A process claims a run by replacing that record with compare-and-set,
 and restores the old record if it then fails to deliver the run. This module is independent of any particular scheduler.
@@ -57,7 +58,9 @@ class RunRecord(NamedTuple):
 
     @classmethod
     def new(cls, time: datetime, note: str = "") -> RunRecord:
-        """Create a record with a unique id, so that a process can distinguish its own claim from others for the same time."""
+        """
+        Create a record with a unique id, so that a process can distinguish its own claim from others for the same time.
+        """
         time = time.astimezone(UTC)
         text = f"{time.isoformat(timespec='microseconds')} {unique_name()} {note}".rstrip()
         return cls(time, note, encode_value(text))
@@ -113,9 +116,7 @@ class Runs:
         for job, record in list(records.items()):
             if record.time > self.now() + AHEAD_MAX and self.replace(job, record, None):
                 del records[job]
-                message = (
-                    "the last run of %r is dated %s, but the cluster's date is %s, so its schedule was reset"
-                )
+                message = "the last run of %r is dated %s, but the cluster's date is %s, so its schedule was reset"
                 log.warning(message, job, record.time, self.now(), extra={"event": "schedule.reset"})
         return records
 
@@ -123,8 +124,7 @@ class Runs:
         was_wrong, self._is_clock_wrong = self._is_clock_wrong, abs(ahead_seconds) > AHEAD_MAX.total_seconds()
         if self._is_clock_wrong and not was_wrong:
             message = (
-                "this host's clock differs from the cluster's date by %+.0f seconds: correct whichever "
-                "clock is wrong"
+                "this host's clock differs from the cluster's date by %+.0f seconds: correct whichever clock is wrong"
             )
             log.warning(message, ahead_seconds, extra={"event": "schedule.clock"})
 
@@ -143,9 +143,7 @@ class Runs:
                 "scheduler a map of its own"
             ) from error
 
-    def replace(
-        self, job: str, old: RunRecord | None, new: RunRecord | None, ttl: float | None = None
-    ) -> bool:
+    def replace(self, job: str, old: RunRecord | None, new: RunRecord | None, ttl: float | None = None) -> bool:
         """
         Replace the run record of `job` with `new` if it is still `old`, and return True on success.
 
@@ -153,17 +151,10 @@ class Runs:
         """
         stored = [None if record is None else record.stored for record in (old, new)]
         ttl_ms = None if new is None else encode_ttl(self._node, ttl)
-        return self._node.run(
-            self._map.compare_and_set_gen(encode_key(job), stored[0], stored[1], None, ttl_ms)
-        )
+        return self._node.run(self._map.compare_and_set_gen(encode_key(job), stored[0], stored[1], None, ttl_ms))
 
     def claim(
-        self,
-        job: str,
-        last: RunRecord | None,
-        new: RunRecord,
-        deliver: Callable[[], object],
-        ttl: float | None = None,
+        self, job: str, last: RunRecord | None, new: RunRecord, deliver: Callable[[], object], ttl: float | None = None
     ) -> bool:
         """
         Claim the run `new` and call `deliver`, provided that the run is due and the job's record is still `last`.
@@ -192,7 +183,9 @@ class Runs:
         return True
 
     def give_back(self) -> None:
-        """Release the scheduled runs that this process claimed but failed to start, so that they can be claimed again."""
+        """
+        Release the scheduled runs that this process claimed but failed to start, so that they can be claimed again.
+        """
         for claim in self._undelivered.copy():
             present = self._fetch([claim.job]).get(claim.job)
             if present == claim.new:

@@ -25,13 +25,7 @@ from coordlib.api.streams.backends import streams_of
 from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent
 from coordlib.api.streams.snapshots import Snapshots
 from coordlib.config.model import plain_name
-from coordlib.errors import (
-    CoordError,
-    FlavourError,
-    UsageError,
-    ValueUnreadable,
-    VersionConflict,
-)
+from coordlib.errors import CoordError, FlavourError, UsageError, ValueUnreadable, VersionConflict
 from coordlib.machine.limits import Limits
 from coordlib.operations.request import OpGen
 
@@ -47,7 +41,11 @@ SNAPSHOT: Final = "$snapshot"
 """The event type of snapshots. It cannot clash with the name of a method."""
 
 CACHE_AFTER_EVENTS: Final = 10
-"""The number of events that a load must apply before its result is cached. Copying a state costs as much as a few events."""
+"""
+The number of events that a load must apply before its result is cached.
+
+Copying a state costs as much as a few events.
+"""
 
 
 @dataclass_transform()
@@ -99,17 +97,14 @@ class Aggregate:
         cls._schema = schema
         if "-" in cls._category:
             raise UsageError(
-                f"the category {cls._category!r} must not contain '-', which ends the category in a "
-                "stream's name"
+                f"the category {cls._category!r} must not contain '-', which ends the category in a stream's name"
             )
         dataclass(cls)
         for field in fields(cls):  # type: ignore[arg-type]  # it is a dataclass now
             if field.name in Aggregate.__slots__:
                 raise UsageError(f"{cls.__name__}.{field.name} is a reserved attribute: choose another name")
             if field.default is MISSING and field.default_factory is MISSING:
-                raise UsageError(
-                    f"{cls.__name__}.{field.name} needs a default: an aggregate begins without events"
-                )
+                raise UsageError(f"{cls.__name__}.{field.name} needs a default: an aggregate begins without events")
 
     def __new__(cls, *_: Any, **__: Any) -> Any:
         self = super().__new__(cls)
@@ -123,16 +118,14 @@ class Aggregate:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
         event = method.type.encode(method(*args, **kwargs))
         self._refusal = (
-            f"it was called by {name}(), or after an error in {name}(). An event must not cause another one, and must not "
-            "fail: check everything before"
+            f"it was called by {name}(), or after an error in {name}(). An event must not cause another one, and must "
+            "not fail: check everything before"
         )
         # Apply the decoded event, so that the method gets the same arguments as it will on every later load.
         method.apply(self, method.type.decode(event))
         for attribute in vars(self):
             if attribute not in self.__dataclass_fields__:  # type: ignore[attr-defined]  # it is a dataclass
-                raise UsageError(
-                    f"{name}() sets {attribute}, which {type(self).__name__} does not declare as a field"
-                )
+                raise UsageError(f"{name}() sets {attribute}, which {type(self).__name__} does not declare as a field")
         self._caused.append(event)
         self._refusal = ""
 
@@ -144,9 +137,7 @@ def _find_methods(kind: type[Aggregate]) -> dict[str, EventMethod[Any]]:
         if isinstance(method, EventMethod):
             for name in method.type.names:
                 if name in found:
-                    raise UsageError(
-                        f"{method.__name__} and {found[name].__name__} both have events of type {name!r}"
-                    )
+                    raise UsageError(f"{method.__name__} and {found[name].__name__} both have events of type {name!r}")
                 found[name] = method
     return found
 
@@ -169,8 +160,8 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
         method = methods.get(event.type)
         if method is None:
             raise ValueUnreadable(
-                f"{type(aggregate).__name__} has no event {event.type!r}. If a method was renamed, give `event` the old name. "
-                "To ignore such events, keep an empty method",
+                f"{type(aggregate).__name__} has no event {event.type!r}. If a method was renamed, give `event` the "
+                "old name. To ignore such events, keep an empty method",
                 type=event.type,
             )
         method.apply(aggregate, method.type.decode(event))
@@ -249,9 +240,7 @@ class _AggregatesBase(Generic[A]):
                 continue
             for event in page.events:
                 if cached and event == cached.event:
-                    return self._build(
-                        id, cached._replace(aggregate=_copy(cached.aggregate)), events, refusal
-                    )
+                    return self._build(id, cached._replace(aggregate=_copy(cached.aggregate)), events, refusal)
                 if event.type == SNAPSHOT and (found := self._snapshots.read(event)) is not None:
                     return self._build(id, _State(event, event.version, found), events, refusal)
                 events.append(event)
@@ -280,11 +269,7 @@ class _AggregatesBase(Generic[A]):
                     data = self._snapshots.write(aggregate)
                     aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
                 except CoordError as error:
-                    log.warning(
-                        "no snapshot of %r can be stored, so loading it will be slower: %s",
-                        last.stream,
-                        error,
-                    )
+                    log.warning("no snapshot of %r can be stored, so loading it will be slower: %s", last.stream, error)
             aggregate.version, aggregate.position = last.version, last.position
         aggregate._refusal = refusal
         return aggregate
@@ -304,9 +289,9 @@ class _AggregatesBase(Generic[A]):
             events = [*aggregate._snapshot, *aggregate._caused]
             if not _fits_in_one_append(events):
                 events = aggregate._caused  # leave the snapshot to a later, smaller append
-            aggregate.version, aggregate.position = yield from streams_of(
-                self._shard(aggregate.id)
-            ).append_gen(self._stream(aggregate.id), aggregate.version, events, None, metadata or {})
+            aggregate.version, aggregate.position = yield from streams_of(self._shard(aggregate.id)).append_gen(
+                self._stream(aggregate.id), aggregate.version, events, None, metadata or {}
+            )
 
     def _update_gen(
         self, id: str, change: Callable[[A], T], retries: int, metadata: Mapping[str, Any] | None
@@ -371,12 +356,7 @@ class Aggregates(_AggregatesBase[A]):
         self._shard(id).run(self._save_gen(aggregate, metadata))
 
     def update(
-        self,
-        id: str,
-        change: Callable[[A], T],
-        *,
-        retries: int = 10,
-        metadata: Mapping[str, Any] | None = None,
+        self, id: str, change: Callable[[A], T], *, retries: int = 10, metadata: Mapping[str, Any] | None = None
     ) -> T:
         """
         Load an aggregate, pass it to `change`, append the recorded events, and return the result of `change`.
@@ -410,12 +390,7 @@ class AsyncAggregates(_AggregatesBase[A]):
         await self._shard(id).arun(self._save_gen(aggregate, metadata))
 
     async def update(
-        self,
-        id: str,
-        change: Callable[[A], T],
-        *,
-        retries: int = 10,
-        metadata: Mapping[str, Any] | None = None,
+        self, id: str, change: Callable[[A], T], *, retries: int = 10, metadata: Mapping[str, Any] | None = None
     ) -> T:
         """Load an aggregate, pass it to the plain function `change`, and append the events. See `Aggregates.update`."""
         return await self._shard(id).arun(self._update_gen(id, change, retries, metadata))

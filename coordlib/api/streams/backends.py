@@ -1,4 +1,8 @@
-"""The backends of streams. `ReplicatedStreams` sends requests to the cluster, and `TransactionStreams` uses a transaction."""
+"""
+The backends of streams.
+
+`ReplicatedStreams` sends requests to the cluster, and `TransactionStreams` uses a transaction.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,7 @@ from coordlib.api.encoding.codec import decode_value, encode_name, encode_value
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
 from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent
-from coordlib.errors import (
-    LockLost,
-    QuotaExceeded,
-    RevisionCompacted,
-    TransactionConflict,
-    UsageError,
-    VersionConflict,
-)
+from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, TransactionConflict, UsageError, VersionConflict
 from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
@@ -241,8 +238,7 @@ class TransactionStreams(ReplicatedStreams):
             version = start + len(waiting) if waiting else version
             if expected not in (ANY, version) and not (expected == EXISTS and version):
                 raise VersionConflict(
-                    f"stream {stream!r} is at version {version} in this transaction, but another version "
-                    "was expected",
+                    f"stream {stream!r} is at version {version} in this transaction, but another version was expected",
                     version=version,
                 )
             count = len(waiting) + len(events)
@@ -265,9 +261,7 @@ class TransactionStreams(ReplicatedStreams):
         version, deleted = yield from self._version_gen(question)
         own = [
             _recorded(StoredEvent(0, place, 0, id, question[1], type, metadata, data))
-            for place, (id, type, data, metadata) in enumerate(
-                self._waiting(question), (version or deleted) + 1
-            )
+            for place, (id, type, data, metadata) in enumerate(self._waiting(question), (version or deleted) + 1)
         ]
         newest = own[-1].version if own else version
         own = [event for event in own if after < event.version < (before or UINT_MAX)]
@@ -310,9 +304,7 @@ def _digest(events: Sequence[NewEvent]) -> int:
     return int.from_bytes(digest.digest()) + 1
 
 
-def _pack(
-    stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]
-) -> list[EventFields]:
+def _pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[EventFields]:
     """Convert `events` to the format that the state machine expects. The first event is given the id of the append."""
     if SCHEMA in metadata:
         raise UsageError(f"{SCHEMA!r} is a reserved key in the metadata: choose another key")

@@ -32,16 +32,7 @@ from coordlib.api.encoding.value_types import codec_for
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError, ValueUnreadable
 
-__all__ = [
-    "EventMethod",
-    "EventType",
-    "NewEvent",
-    "RecordedEvent",
-    "Upcaster",
-    "event",
-    "reader_of",
-    "type_of",
-]
+__all__ = ["EventMethod", "EventType", "NewEvent", "RecordedEvent", "Upcaster", "event", "reader_of", "type_of"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -120,8 +111,8 @@ class EventType:
         if stored.schema > self.schema:
             raise _unreadable(
                 stored,
-                f"it has version {stored.schema}, and this program knows versions up to {self.schema}. Deploy the program that "
-                "reads a new version before the one that writes it",
+                f"it has version {stored.schema}, and this program knows versions up to {self.schema}. Deploy the "
+                "program that reads a new version before the one that writes it",
             )
         if stored.schema < self.schema:
             fields = decode_value(data)
@@ -135,8 +126,7 @@ class EventType:
             return self._codec.decode(data)
         except Unfit as unfit:
             raise _unreadable(
-                stored,
-                f"{unfit.place('event')}: {unfit.why}. Give new fields a default, or `event` an upcaster",
+                stored, f"{unfit.place('event')}: {unfit.why}. Give new fields a default, or `event` an upcaster"
             ) from None
 
 
@@ -167,7 +157,11 @@ def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]
 
 
 class _EventOwner(Protocol):
-    """The part of `Aggregate` that `EventMethod` uses. The names are private because applications subclass `Aggregate`."""
+    """
+    The part of `Aggregate` that `EventMethod` uses.
+
+    The names are private because applications subclass `Aggregate`.
+    """
 
     _category: ClassVar[str]
 
@@ -243,9 +237,7 @@ class EventMethod(Generic[P]):
         """The `EventType` that encodes and decodes this method's events."""
         if self._is_whole:
             if self._declared != Declaration():
-                raise UsageError(
-                    f"{self.__name__} has an event of its own class: declare its name and upcasters there"
-                )
+                raise UsageError(f"{self.__name__} has an event of its own class: declare its name and upcasters there")
             return type_of(self._fields[0][1])
         name = f"{self._owner._category}.{self.__name__}"
         return type_of(_mark(make_dataclass(name, self._fields, frozen=True), self._declared))

@@ -27,7 +27,11 @@ __all__ = ["Snapshots"]
 
 
 class Snapshots:
-    """The encoder and decoder for the snapshots of one aggregate class. `methods` maps event type names to its methods."""
+    """
+    The encoder and decoder for the snapshots of one aggregate class.
+
+    `methods` maps event type names to its methods.
+    """
 
     def __init__(self, kind: type, schema: int, methods: Mapping[str, EventMethod[Any]]) -> None:
         self._kind = kind
@@ -38,9 +42,7 @@ class Snapshots:
     @cached_property
     def _class(self) -> bytes:
         """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
-        upcast = sorted(
-            (name, each.type.schema) for name, each in self._methods.items() if each.type.schema > 1
-        )
+        upcast = sorted((name, each.type.schema) for name, each in self._methods.items() if each.type.schema > 1)
         return blake2b(ascii((describe(self._kind), upcast)).encode(), digest_size=16).digest()
 
     def write(self, aggregate: object) -> bytes:
@@ -58,9 +60,7 @@ class Snapshots:
                 raise UsageError(f"{place} is {part!r:.50}, and would come back as {back!r:.50}")
             if part is not None and getattr(type(part), "__hash__", None) in (None, object.__hash__):
                 if id(part) in mutable:
-                    raise UsageError(
-                        f"{place} has an object that is also elsewhere, and would come back as a copy"
-                    )
+                    raise UsageError(f"{place} has an object that is also elsewhere, and would come back as a copy")
                 mutable.add(id(part))
             if isinstance(part, dict):
                 places = {key: number for number, key in enumerate(back)}
@@ -69,7 +69,9 @@ class Snapshots:
         return encode_value({"class": self._class, "state": state, "orders": orders if any(orders) else []})
 
     def read(self, event: RecordedEvent) -> Any:
-        """Return the aggregate stored in a snapshot event, or None if a different version of the class wrote the snapshot."""
+        """
+        Return the aggregate stored in a snapshot event, or None if a different version of the class wrote the snapshot.
+        """
         stored = decode_value(event.data)
         if event.schema != self._schema or stored.get("class") != self._class:
             return None

@@ -53,7 +53,9 @@ _PLAIN: Final = dict | tuple | list | str | bytes | int | float | None
 
 
 class Appended(NamedTuple):
-    """The result of an append: the last event's version in its stream, and its position among the events of all streams."""
+    """
+    The result of an append: the last event's version in its stream, and its position among the events of all streams.
+    """
 
     version: int
     position: int
@@ -246,9 +248,7 @@ class _ReadingOne(_Reading):
             self._deleted = deleted
         elif deleted > max(self._deleted, self._after):
             raise RevisionCompacted(
-                f"stream {self._stream!r} was deleted while it was read",
-                revision=self._after,
-                oldest=deleted + 1,
+                f"stream {self._stream!r} was deleted while it was read", revision=self._after, oldest=deleted + 1
             )
         self._is_more = is_more and bool(events)
         if events and self._is_backward:
@@ -320,12 +320,7 @@ class _StreamBase:
         return streams_of(self._node, self._within)
 
     def _append_gen(
-        self,
-        events: Any,
-        expected: int,
-        id: UUID | None,
-        metadata: Mapping[str, Any] | None,
-        guard: Guard | None,
+        self, events: Any, expected: int, id: UUID | None, metadata: Mapping[str, Any] | None, guard: Guard | None
     ) -> OpGen[Appended]:
         if type(expected) is not int or expected < EXISTS:
             raise UsageError(f"expected must be a version, NO_STREAM, EXISTS or ANY; got {expected!r}")

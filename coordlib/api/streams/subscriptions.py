@@ -39,13 +39,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     """
 
     def __init__(
-        self,
-        node: Node,
-        after: int | None,
-        types: Sequence[Any],
-        category: str | None,
-        *,
-        is_whole: bool = False,
+        self, node: Node, after: int | None, types: Sequence[Any], category: str | None, *, is_whole: bool = False
     ) -> None:
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after must be the position of an event or a subscription; got {after!r}")

@@ -7,8 +7,8 @@ A transaction is composed of three parts:
 * Its **life cycle** (`lifecycle`) is the state machine that runs from the start of a block to its end.
 * Its **finisher** does the work at the end. An `initiator` commits, a `callee` votes, and a nested block only joins.
 
-`transaction` has the public classes, which are a thin layer over these parts, and `decorators` runs a function again after a
-conflict. `enlisting` adds databases to a transaction, and `locks` retains its locks.
+`transaction` has the public classes, which are a thin layer over these parts, and `decorators` runs a function again
+after a conflict. `enlisting` adds databases to a transaction, and `locks` retains its locks.
 
 `services` calls other applications, and `hosting` answers those calls. `exports` carries a transaction over HTTP.
 

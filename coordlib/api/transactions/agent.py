@@ -1,9 +1,9 @@
 """
 The background work for transactions: finishing interrupted commits, and recovering the branches of dead processes.
 
-The agent's thread starts when it is first needed. A process with a member always runs it, so that some process always sweeps.
-Once a second it hands the work that is due to a pool, so that a database that hangs does not delay anything else. The work
-itself is in `coordlib.txn.recovery`:
+The agent's thread starts when it is first needed. A process with a member always runs it, so that some process always
+sweeps. Once a second it hands the work that is due to a pool, so that a database that hangs does not delay anything
+else. The work itself is in `coordlib.txn.recovery`:
 
 * A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
 * A *sweep* finds branches that the log still waits for although they have finished, or their callee has died.
@@ -123,9 +123,7 @@ class _FinishedBranches:
                 del self.pending[:FORGET_BATCH_MAX]
             try:
                 if batch:
-                    yield Request(
-                        RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST
-                    )
+                    yield Request(RequestKind.COMMAND, Transactions.forget.encode(batch), deadline_ms, to=ALL_HIGHEST)
                     self._count("log_entries_lazy")
                 has_more = len(self.pending) >= FORGET_BATCH_MAX
             except CoordError:
@@ -173,9 +171,7 @@ class RecoveryAgent:
         self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
         # A separate pool, because waiting for a dead participant can take a minute and a half.
-        self._recovery_pool = WorkerPool(
-            "coordlib-transactions-finish", RECOVERY_THREADS, on_error=_log_failure
-        )
+        self._recovery_pool = WorkerPool("coordlib-transactions-finish", RECOVERY_THREADS, on_error=_log_failure)
         self._tasks: set[asyncio.Task[None]] = set()  # event loops keep only weak references
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -203,7 +199,8 @@ class RecoveryAgent:
             self._node.register_now(resource)
         if (registered := self.resources.get(name)) is None:
             raise UsageError(
-                f"{resource!r} is not registered: pass it to cluster.resource(...) first, so that recovery finds its branches"
+                f"{resource!r} is not registered: pass it to cluster.resource(...) first, "
+                "so that recovery finds its branches"
             )
         if registered is not resource and not (hasattr(resource, "rely_on") and resource.rely_on(registered)):
             raise UsageError(
@@ -268,7 +265,9 @@ class RecoveryAgent:
             self._flush()  # a lock may be waiting for its branches
 
     def stats(self) -> dict[str, Any]:
-        """Return this process's transaction counters, including the number of transactions that are known to be in doubt."""
+        """
+        Return this process's transaction counters, including the number of transactions that are known to be in doubt.
+        """
         waiting = {doubt.branch.gtid for search in list(self._searches.values()) for doubt in search.in_doubt}
         if self.service_branches is not None:
             waiting.update(self.service_branches.prepared())
@@ -287,7 +286,9 @@ class RecoveryAgent:
         self._helpers.submit(function)
 
     def run_later(self, operation: OpGen[None], loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """Run an operation in the background: as a task in `loop`, or in a worker thread if `loop` is None or closed."""
+        """
+        Run an operation in the background: as a task in `loop`, or in a worker thread if `loop` is None or closed.
+        """
         if loop is not None:
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._start_task, operation)
@@ -363,9 +364,7 @@ class RecoveryAgent:
         try:
             is_settled = self._node.is_launched() and self.search(resource)
         finally:
-            self._search_state(resource).due_ms = self.clock() + (
-                SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS
-            )
+            self._search_state(resource).due_ms = self.clock() + (SEARCH_EVERY_MS if is_settled else SEARCH_AGAIN_MS)
 
     def _sweep_and_reschedule(self) -> None:
         try:

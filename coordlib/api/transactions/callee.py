@@ -1,9 +1,10 @@
 """
 Finishing a transaction that another application began: the callee votes, and the initiator decides.
 
-A callee's work is a `ServiceBranch`, whichever way the call arrived. The two kinds differ only in when they vote. A service may
-be called several times, and votes later, when the initiator asks it. An HTTP callee serves one request, and sends its vote
-with the response. `coordlib.txn.service_branches` prepares both, and commits or rolls them back when the outcome is known.
+A callee's work is a `ServiceBranch`, whichever way the call arrived. The two kinds differ only in when they vote. A
+service may be called several times, and votes later, when the initiator asks it. An HTTP callee serves one request, and
+sends its vote with the response. `coordlib.txn.service_branches` prepares both, and commits or rolls them back when the
+outcome is known.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ __all__ = ["HttpCallee", "ServiceCallee"]
 log = logging.getLogger("coordlib")
 
 _NO_CHANGES: Final = (
-    "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database or "
-    "in the journal"
+    "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database "
+    "or in the journal"
 )
 
 
@@ -180,9 +181,7 @@ class HttpCallee(_Callee):
             context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TIMEOUT_MS_MAX / 1000)
         except (RuntimeError, TimeoutError) as error:
             log.warning(
-                "the hooks of a joined transaction did not run: %r",
-                error,
-                extra={"event": "transaction.hook-failed"},
+                "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}
             )
 
     def abandon(self) -> None:

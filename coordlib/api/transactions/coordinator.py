@@ -55,9 +55,7 @@ class Coordinator:
         if isinstance(error, BaseExceptionGroup):
             # In a TaskGroup, one task's conflict may have made the others fail.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
-        checks = [
-            each.is_conflict for each in list(self.agent.resources.values()) if hasattr(each, "is_conflict")
-        ]
+        checks = [each.is_conflict for each in list(self.agent.resources.values()) if hasattr(each, "is_conflict")]
         cause: BaseException | None = error
         for _ in range(CAUSES_MAX):
             if isinstance(cause, IndeterminateError):

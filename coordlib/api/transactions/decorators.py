@@ -33,8 +33,9 @@ BACK_OFF_MS_MAX: Final = 100
 UNWRITTEN_MAX: Final = 1024
 _EXAMPLE: Final = "@cluster.transactional or @cluster.transactional(timeout=5)"
 _NOT_RUN_AGAIN: Final = (
-    "@transactional did not run the function again, because an ORM took part and a rollback does not restore its objects. If "
-    "the function loads or creates every object that it changes, allow further runs with @cluster.transactional(retries=3)."
+    "@transactional did not run the function again, because an ORM took part and a rollback does not restore its "
+    "objects. If the function loads or creates every object that it changes, "
+    "allow further runs with @cluster.transactional(retries=3)."
 )
 
 
@@ -88,9 +89,7 @@ class Transactional:
                         async with AsyncTransaction(call.next_run()):
                             for node, step in call.lock_steps():
                                 await node.arun(step)
-                            return check_result(
-                                function, await cast(Awaitable[Any], function(*args, **kwargs))
-                            )
+                            return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
                     except Exception as error:
                         if not call.should_run_again(error):
                             raise
@@ -127,7 +126,8 @@ class _Call:
         self._retries = self._pauses = 0
         self._locks = LockHistory()
         self._turn: Turn | None = None
-        # A nested call takes no turn, because the outer transaction may hold that turn or something that its holder needs.
+        # A nested call takes no turn, because the outer transaction may hold that turn or something that its holder
+        # needs.
         if innermost_scope() is None:
             self._turn = Turn(self._node, decorator.options.timeout_ms, unwritten)
             self._turn.may_restart = decorator.retries is None
@@ -220,11 +220,7 @@ class _Call:
             self._unwritten.clear()
         last = self._initiator
         for subject in self._turn.subjects:
-            if (
-                last is not None
-                and last.record.outcome is State.COMMITTED
-                and last.scope.buffer.has_written(subject)
-            ):
+            if last is not None and last.record.outcome is State.COMMITTED and last.scope.buffer.has_written(subject):
                 self._unwritten.discard(subject)
             else:
                 self._unwritten.add(subject)

@@ -1,9 +1,9 @@
 """
 Adding a database to a transaction, as a new branch.
 
-A resource is anything with a `begin` method. It may also have `enlist` for the application's own connection, and `abegin` and
-`aenlist` for an asynchronous driver. The parameter `using` is that connection, or `...` if there is none. None is refused,
-because it is what Django has in place of a connection that is not open.
+A resource is anything with a `begin` method. It may also have `enlist` for the application's own connection, and
+`abegin` and `aenlist` for an asynchronous driver. The parameter `using` is that connection, or `...` if there is none.
+None is refused, because it is what Django has in place of a connection that is not open.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ def enlist(scope: Scope, resource: Any, using: Any) -> Any:
 
 
 async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
-    """Add `resource` to the transaction, and return its connection or session. This implements `AsyncTransaction.enlist`."""
+    """
+    Add `resource` to the transaction, and return its connection or session.
+
+    This implements `AsyncTransaction.enlist`.
+    """
     return _connection_of(scope, resource, await _aensure_branch(scope, resource, using))
 
 
@@ -161,8 +165,8 @@ def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Branch | None:
     """
     Handle the cases of `enlist` in which no branch has to be opened.
 
-    Return the existing branch if `resource` is already enlisted. If `resource` is itself a branch, enlist and return it.
-    Otherwise, return None.
+    Return the existing branch if `resource` is already enlisted. If `resource` is itself a branch, enlist and return
+    it. Otherwise, return None.
     """
     if using is None:
         raise UsageError(
@@ -172,8 +176,8 @@ def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Branch | None:
     is_branch = not hasattr(resource, "begin")
     if is_branch and not hasattr(resource, "commit_one_phase"):
         raise UsageError(
-            f"enlist() takes a resource that was given to cluster.resource(...), or a branch; got {type(resource).__name__}. "
-            "Pass your own connection as `using`"
+            "enlist() takes a resource that was given to cluster.resource(...), or a branch; got "
+            f"{type(resource).__name__}. Pass your own connection as `using`"
         )
     if (branch := _branch_of(scope, resource)) is not None:
         if using is not ... and using is not _connection_of(scope, resource, branch):

@@ -8,8 +8,8 @@ Exporting a transaction with a request, and joining it in the process that serve
         call.receive(response.vote)                                  response = handle(request)
                                                                  response.vote = tx.vote
 
-`callee.HttpCallee` makes the vote, `coordlib.txn.exports` defines the header and the vote, and `coordlib.contrib` has the
-adapters for HTTP.
+`callee.HttpCallee` makes the vote, `coordlib.txn.exports` defines the header and the vote, and `coordlib.contrib` has
+the adapters for HTTP.
 """
 
 from __future__ import annotations
@@ -50,14 +50,18 @@ __all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "expor
 C = TypeVar("C", bound="_CalleeBase")
 
 VOTE_BYTES_MAX: Final = 3072
-"""The maximum size of a vote. By default, nginx accepts 4 KiB of response headers, which the vote shares with others."""
+"""
+The maximum size of a vote.
+
+By default, nginx accepts 4 KiB of response headers, which the vote shares with others.
+"""
 
 VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
 REASON_BYTES_MAX: Final = 1000
 
 _OWN_ROWS: Final = (
-    ". It may have waited for a row that this transaction has written elsewhere, because each call is a separate database "
-    f"transaction. Write each row in only one call. {REMEDIES}"
+    ". It may have waited for a row that this transaction has written elsewhere, because each call is a separate "
+    f"database transaction. Write each row in only one call. {REMEDIES}"
 )
 
 
@@ -133,14 +137,15 @@ class ExportedCall:
         If the callee voted no, this method returns normally and the commit raises instead.
 
         Args:
-            description: What arrived, in case `vote` is not valid. It follows "answered" in the message of `VoteMissing`.
+            description: What arrived, in case `vote` is not valid. It follows "answered" in the message of
+                `VoteMissing`.
 
         Raises:
             VoteMissing: There is no authentic vote for this call. The transaction aborts, but the callee may have
                 committed.
             TransactionConflict: The callee had a conflict. `transactional` runs the transaction again.
-            TransactionAborted: The transaction has timed out, or this call and another one have used the same database and
-                one may have missed the other's writes. See `coordlib.contrib.web.independent_calls`.
+            TransactionAborted: The transaction has timed out, or this call and another one have used the same database
+                and one may have missed the other's writes. See `coordlib.contrib.web.independent_calls`.
             UsageError: The transaction has ended, or this call already has its vote.
         """
         work, callee = self._scope.work, self._callee
@@ -189,12 +194,8 @@ def export_gen(scope: Scope | None, name: CallName, service: str = "") -> OpGen[
     if len(work.participants) >= BRANCHES_MAX:
         raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")
     remaining_ms = work.expires_ms - node.clock()
-    header = Header(
-        cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution()
-    )
-    return ExportedCall(
-        scope, name.full, seal(node.component(_Keys).all, header, name.context, name.full), service
-    )
+    header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
+    return ExportedCall(scope, name.full, seal(node.component(_Keys).all, header, name.context, name.full), service)
 
 
 def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
@@ -222,17 +223,13 @@ def join_gen(kind: type[C], node: Node, text: str, name: CallName) -> OpGen[C]:
     arrived_ms = node.clock()
     try:
         session = yield from coordinator.gtids.session_gen()
-        left_ms = yield from coordinator.gtids.time_until_gen(
-            session, header.deadline_ms, header.remaining_ms
-        )
+        left_ms = yield from coordinator.gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
         is_ours = header.cluster_tag == cluster_tag(node.cluster_uuid)
     except CoordError as error:
         status, reason, why = Status.NO, error.code, f"the callee cannot reach the cluster: {error}"
     else:
         if not is_ours:
-            raise AuthenticationError(
-                "the transaction belongs to another cluster with the same name and secret"
-            )
+            raise AuthenticationError("the transaction belongs to another cluster with the same name and secret")
         expires_ms = min(arrived_ms + header.remaining_ms, node.clock() + left_ms)
         if node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
@@ -260,9 +257,7 @@ class _Request:
         is_legacy: Whether the caller runs version 0.1.
     """
 
-    def __init__(
-        self, node: Node, branch: ServiceBranch, header: str, session: int, *, is_legacy: bool
-    ) -> None:
+    def __init__(self, node: Node, branch: ServiceBranch, header: str, session: int, *, is_legacy: bool) -> None:
         self.node = node
         self.branch = branch
         self.header = header
@@ -281,15 +276,14 @@ class _Request:
             return ""
         return (
             f"its vote needs {size} bytes, but only {self.vote_bytes_max} fit in the 4 KiB of response headers that "
-            "gateways accept. The vote lists every branch, so make fewer calls from this handler, or send smaller headers"
+            "gateways accept. The vote lists every branch, so make fewer calls from this handler, "
+            "or send smaller headers"
         )
 
     def cast(self, vote: ServiceReply) -> None:
         if isinstance(vote.payload, str):
             # The other half is for the remaining fields, the MACs and the overhead of base64.
-            vote = vote._replace(
-                payload=_truncate(vote.payload, min(REASON_BYTES_MAX, self.vote_bytes_max // 2))
-            )
+            vote = vote._replace(payload=_truncate(vote.payload, min(REASON_BYTES_MAX, self.vote_bytes_max // 2)))
         self.vote = self._seal(vote)
 
     def _seal(self, reply: ServiceReply) -> str:

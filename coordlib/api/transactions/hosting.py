@@ -9,14 +9,16 @@ The hosting side of services: objects whose methods are called by other applicat
 
     cluster.host_services()
 
-A method that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with any other
-kind of state implements the four methods of `coordlib.txn.journal.Handler`.
+A method that uses a database opens `cluster.transaction()`, which joins the caller's transaction. A service with any
+other kind of state implements the four methods of `coordlib.txn.journal.Handler`.
 
-Each call occupies one of coordlib's threads until it is answered. For an `async def` method, that thread waits for the event
-loop. A service runs at most `THREADS` new calls at a time and queues the rest. Messages of a transaction that has already
-done work somewhere bypass the queue, because that transaction may hold a row for which all of those threads are waiting.
+Each call occupies one of coordlib's threads until it is answered. For an `async def` method, that thread waits for the
+event loop. A service runs at most `THREADS` new calls at a time and queues the rest. Messages of a transaction that has
+already done work somewhere bypass the queue, because that transaction may hold a row for which all of those threads are
+waiting.
 
-The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and `node.network.calls` transports the calls.
+The protocol is in `coordlib.txn.service` and `coordlib.txn.service_branches`, and `node.network.calls` transports the
+calls.
 """
 
 from __future__ import annotations
@@ -77,7 +79,11 @@ log = logging.getLogger("coordlib")
 
 THREADS: Final = 16
 CALLS_MAX: Final = 1024
-"""The maximum number of running and queued calls. More are refused with Overloaded. Votes and decisions are never refused."""
+"""
+The maximum number of running and queued calls.
+
+More are refused with Overloaded. Votes and decisions are never refused.
+"""
 
 DRAIN_POLL_SECONDS: Final = 0.01
 REGISTER_AGAIN_SECONDS: Final = 0.5
@@ -88,11 +94,7 @@ class _HostedService:
     """A service that this process hosts."""
 
     def __init__(
-        self,
-        name: str,
-        handler: Any,
-        operations: dict[str, Operation],
-        resource: JournalResource | None,
+        self, name: str, handler: Any, operations: dict[str, Operation], resource: JournalResource | None
     ) -> None:
         self.name = name
         self.handler = handler
@@ -134,7 +136,8 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
     has_journal, own = hasattr(handler, "prepare"), getattr(handler, "__dict__", ())
     found = {
         key: getattr(handler, key)
-        # Only the methods of the class: a callable in an attribute is usually a dependency, which callers must not reach.
+        # Only the methods of the class: a callable in an attribute is usually a dependency, which callers must not
+        # reach.
         for key, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler)))
         if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS) and key not in own
     }
@@ -207,7 +210,8 @@ class Host:
         Raises:
             UsageError: This process already hosts a service with that name.
             ConfigError: The service needs a journal, but there is no directory.
-            NoQuorum, CommitTimeout: The service could not be registered, so callers cannot find it yet. Call this again.
+            NoQuorum, CommitTimeout: The service could not be registered, so callers cannot find it yet. Call this
+                again.
             Exception: Raised by the handler's `restore`.
         """
         with self._lock:
@@ -350,19 +354,16 @@ class Host:
             return self._run(hosted, operation, payload)
 
     def _run(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
-        """Run a method of a hosted service. Log the traceback of any exception, because the caller will not receive it."""
+        """
+        Run a method of a hosted service.
+
+        Log the traceback of any exception, because the caller will not receive it.
+        """
         try:
             return self._call(hosted, operation, payload)
         except Exception as error:
             level = logging.INFO if self._coordinator.is_conflict(error) else logging.WARNING
-            log.log(
-                level,
-                "%s.%s raised",
-                hosted.name,
-                operation,
-                exc_info=True,
-                extra={"event": "service.raised"},
-            )
+            log.log(level, "%s.%s raised", hosted.name, operation, exc_info=True, extra={"event": "service.raised"})
             raise
 
     def _call(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
@@ -385,14 +386,17 @@ class Host:
         return found.encode_result(result)
 
     def drain(self, timeout_seconds: float) -> None:
-        """Redirect new calls to other hosts, and wait until the running calls, transactions and hooks finish or time out."""
+        """
+        Redirect new calls to other hosts, and wait until the running calls, transactions and hooks finish or time out.
+        """
         self._is_draining = True
         deadline = time.monotonic() + timeout_seconds
         while self._is_busy() and time.monotonic() < deadline:
             time.sleep(DRAIN_POLL_SECONDS)
         if self.service_branches.ending:
             log.warning(
-                "the cluster object is closing while the hooks of a transaction are still running, so they may not finish",
+                "the cluster object is closing while the hooks of a transaction are still running, "
+                "so they may not finish",
                 extra={"event": "transaction.hook-failed"},
             )
 
@@ -400,9 +404,7 @@ class Host:
         # Read the calls first, because a call creates its branch before it is answered.
         calls_ms = max(self._unanswered.copy().values(), default=0)
         branches_ms = self.service_branches.expires_ms()
-        if (
-            self.service_branches.ending
-        ):  # read last, because a branch is added there before it stops being live
+        if self.service_branches.ending:  # read last, because a branch is added there before it stops being live
             return True
         now = self._node.clock()
         return now < calls_ms or (branches_ms > 0 and now < branches_ms + GRACE_MS)

@@ -34,14 +34,7 @@ from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
-__all__ = [
-    "TIMEOUT_MS_MAX",
-    "Options",
-    "TransactionInitiator",
-    "TransactionOptions",
-    "join_or_begin",
-    "outcome_gen",
-]
+__all__ = ["TIMEOUT_MS_MAX", "Options", "TransactionInitiator", "TransactionOptions", "join_or_begin", "outcome_gen"]
 
 log = logging.getLogger("coordlib")
 
@@ -53,9 +46,10 @@ class TransactionOptions(TypedDict, total=False):
     The options of `Cluster.transaction` and `Cluster.transactional`.
 
     Attributes:
-        timeout: The number of seconds after which an undecided transaction is aborted: 5 by default, and at most 600. For a
-            decorated function it covers all runs.
-        read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or services.
+        timeout: The number of seconds after which an undecided transaction is aborted: 5 by default, and at most 600.
+            For a decorated function it covers all runs.
+        read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or
+            services.
         propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
             ("requires_new"). A block that joins has the outer transaction's `timeout` and `read_only`, not its own.
     """
@@ -88,12 +82,7 @@ class Options(NamedTuple):
 
 
 def join_or_begin(
-    node: Node,
-    options: Options,
-    *,
-    is_async: bool,
-    turn: Turn | None = None,
-    history: LockHistory | None = None,
+    node: Node, options: Options, *, is_async: bool, turn: Turn | None = None, history: LockHistory | None = None
 ) -> NestedBlock | TransactionInitiator:
     """
     Join the caller's current transaction, or begin a new one if there is none or `options` require it.
@@ -106,8 +95,8 @@ def join_or_begin(
             return NestedBlock(outer)
         if innermost.role is ScopeRole.HTTP_CALLEE and innermost.is_open:
             raise UsageError(
-                "this request is part of its caller's transaction, which another cluster object has joined. A transaction of "
-                "this one would commit independently: use the cluster object of the middleware, or "
+                "this request is part of its caller's transaction, which another cluster object has joined. A "
+                "transaction of this one would commit independently: use the cluster object of the middleware, or "
                 "propagation='requires_new'"
             )
     return TransactionInitiator(node, options, is_async=is_async, turn=turn, history=history)
@@ -163,8 +152,8 @@ class TransactionInitiator:
         self.scope.revision = result.revision
         if record.unfinished:
             log.warning(
-                "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain invisible "
-                "until recovery has finished them",
+                "transaction %s has committed, but %s did not confirm it in time. Its changes there may remain "
+                "invisible until recovery has finished them",
                 text_of(record.gtid),
                 " and ".join(record.unfinished),
                 extra={"event": "transaction.unfinished"},
@@ -227,7 +216,11 @@ _OUTCOMES: Final = {
 
 
 def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
-    """Look up the recorded outcome of a transaction. An undecided transaction stays undecided. See `Cluster.outcome`."""
+    """
+    Look up the recorded outcome of a transaction.
+
+    An undecided transaction stays undecided. See `Cluster.outcome`.
+    """
     if type(gtid) is not bytes or len(gtid) != 16:
         raise UsageError(
             f"a gtid is 16 bytes; got {gtid!r}. Log messages show it as 32 digits, which bytes.fromhex() converts. A "

@@ -42,7 +42,9 @@ class Finisher(Protocol):
     owns_scope: bool
 
     def flush_gen(self) -> OpGen[None]:
-        """Run the work that must happen inside a successful block just before it ends, such as `before_commit` hooks."""
+        """
+        Run the work that must happen inside a successful block just before it ends, such as `before_commit` hooks.
+        """
 
     def finish_gen(self) -> OpGen[None]:
         """Commit the transaction, or vote on it if this is a callee. This runs after the caller has left the block."""
@@ -59,7 +61,9 @@ class Finisher(Protocol):
 
 
 class NestedBlock:
-    """The `Finisher` for a block that has joined an outer transaction, and leaves the commit or abort to that transaction."""
+    """
+    The `Finisher` for a block that has joined an outer transaction, and leaves the commit or abort to that transaction.
+    """
 
     owns_scope = False
 
@@ -159,12 +163,7 @@ class Lifecycle:
         try:
             buffer = scope.buffer
             self.driver = sender(scope.node, lambda: buffer.shard)
-            self._finisher, self._scope, self._block, self._loop = (
-                finisher,
-                scope,
-                TransactionBlock(scope),
-                loop,
-            )
+            self._finisher, self._scope, self._block, self._loop = (finisher, scope, TransactionBlock(scope), loop)
             self._finalizer = weakref.finalize(transaction, self._dropped)
             self._finalizer.atexit = False
             if finisher.owns_scope:
@@ -251,7 +250,11 @@ class Lifecycle:
             self._finisher.scope.buffer.close()
 
     def abandon(self) -> None:
-        """Clean up after an interrupt, without waiting. This does nothing if the transaction has not begun or has ended."""
+        """
+        Clean up after an interrupt, without waiting.
+
+        This does nothing if the transaction has not begun or has ended.
+        """
         if self._phase not in (_Phase.NEW, _Phase.ENDED) and not self.scope.is_inherited:
             self._leave()
             self._finisher.abandon()
@@ -278,7 +281,8 @@ class Lifecycle:
 
 _CONTEXT_WAS_LOST = (
     "this block ended in another context than it began in, so it was rolled back. Its code probably ran outside of the "
-    "transaction, in which case its writes to maps have already taken effect. This happens in a plain `def` dependency of "
-    "FastAPI: decorate the endpoint with @cluster.transactional, or write the dependency as `async def`, with `async with "
-    "cluster.transaction() as tx: yield tx`"
+    "transaction, in which case its writes to maps have already taken effect. "
+    "This happens in a plain `def` dependency of "
+    "FastAPI: decorate the endpoint with @cluster.transactional, or write the dependency as `async def`, with "
+    "`async with cluster.transaction() as tx: yield tx`"
 )

@@ -1,13 +1,15 @@
 """
 How a transaction treats the locks that are acquired inside it or already held when it begins.
 
-A transaction retains every lock that is acquired or released inside it. Such a lock stays held after its own block, like
-`pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant. At the commit, the transaction also
-retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how the commit checks them all.
+A transaction retains every lock that is acquired or released inside it. Such a lock stays held after its own block,
+like `pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant. At the commit, the
+transaction also retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how the commit checks them
+all.
 
-Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process can
-see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when the limit
-is reached. A decorated function then runs again, and first takes the locks that it needed, in the order of their names.
+Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process
+can see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when
+the limit is reached. A decorated function then runs again, and first takes the locks that it needed, in the order of
+their names.
 """
 
 from __future__ import annotations
@@ -34,7 +36,11 @@ RISKY_WAIT_MS: Final = 50
 """How long a retryable function waits for a lock that it takes out of order or after using a database."""
 
 ORDERED_WAIT_MS: Final = 1000
-"""How long a retryable function waits for any other lock except its first. This matches PostgreSQL's `deadlock_timeout`."""
+"""
+How long a retryable function waits for any other lock except its first.
+
+This matches PostgreSQL's `deadlock_timeout`.
+"""
 
 POLL_SECONDS: Final = 0.002
 
@@ -62,7 +68,9 @@ class LockHistory:
         return not work.has_orm if self.retries_left is None else self.retries_left > 0
 
     def remember(self, template: Acquisition) -> None:
-        """Record a lock that was granted or caused a conflict, replacing any recorded locks that share a name with it."""
+        """
+        Record a lock that was granted or caused a conflict, replacing any recorded locks that share a name with it.
+        """
         self._needed = [other for other in self._needed if not _overlap(other.spec, template.spec)]
         self._needed.append(template)
 
@@ -72,7 +80,11 @@ class LockHistory:
 
 
 class TransactionLocks:
-    """The locks that this process keeps held until a transaction finishes. Implements `LockKeeper` and `ServiceLocks`."""
+    """
+    The locks that this process keeps held until a transaction finishes.
+
+    Implements `LockKeeper` and `ServiceLocks`.
+    """
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
         self.is_open = True
@@ -170,8 +182,8 @@ class TransactionLocks:
                 continue
             if other not in self._unclaimed:
                 raise UsageError(
-                    f"this transaction already holds lock {theirs.name!r}, so it cannot take {spec.name!r} in another mode "
-                    "or as part of another multilock. Take the strongest lock that you need at the start"
+                    f"this transaction already holds lock {theirs.name!r}, so it cannot take {spec.name!r} in another "
+                    "mode or as part of another multilock. Take the strongest lock that you need at the start"
                 )
             self._let_go(other)  # this run needs other locks than the previous one
 

@@ -1,9 +1,9 @@
 """How an exception of a service reaches its caller.
 
-A method declares the exceptions that its callers may catch with `raises`. The host sends the names of the declared classes
-that the exception is an instance of, together with its arguments and attributes as plain values. The caller looks these names
-up in its own declaration of the method. It never imports or unpickles anything, so a host cannot choose the code that runs in
-its callers. Every other exception arrives as a `ServiceError`.
+A method declares the exceptions that its callers may catch with `raises`. The host sends the names of the declared
+classes that the exception is an instance of, together with its arguments and attributes as plain values. The caller
+looks these names up in its own declaration of the method. It never imports or unpickles anything, so a host cannot
+choose the code that runs in its callers. Every other exception arrives as a `ServiceError`.
 
 Source: the `throws` clause of Apache Thrift.
 """
@@ -15,12 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.errors import (
-    CoordError,
-    ServiceErrorInTransaction,
-    ServiceErrorOutsideTransaction,
-    UsageError,
-)
+from coordlib.errors import CoordError, ServiceErrorInTransaction, ServiceErrorOutsideTransaction, UsageError
 from coordlib.txn.service import ErrorReport, text_of_error
 
 __all__ = ["declared_by", "error_for_caller", "raises", "report_error"]
@@ -42,31 +37,30 @@ def raises(*classes: type[Exception]) -> Callable[[F], F]:
             @coordlib.raises(OutOfStock)
             def reserve(self, item: str) -> None: ...
 
-    Both the hosted method and the one that the caller uses, for example in a Protocol, must declare the exception. The classes
-    are matched by name, without their module. A caller that uses only the names of the service and the method has no
-    declaration, and always gets `ServiceError`.
+    Both the hosted method and the one that the caller uses, for example in a Protocol, must declare the exception. The
+    classes are matched by name, without their module. A caller that uses only the names of the service and the method
+    has no declaration, and always gets `ServiceError`.
 
-    The caller gets a new instance of its own class, with the `args` and the attributes of the original. `__init__` is not
-    called. An instance of a subclass arrives as its nearest declared base class. If an argument or an attribute is not a value
-    that a map can store, the exception arrives as a `ServiceError` that says so.
+    The caller gets a new instance of its own class, with the `args` and the attributes of the original. `__init__` is
+    not called. An instance of a subclass arrives as its nearest declared base class. If an argument or an attribute is
+    not a value that a map can store, the exception arrives as a `ServiceError` that says so.
 
     A declared exception aborts the caller's transaction like any other, even if the caller catches it.
 
     Raises:
-        UsageError: A class cannot be declared, or two have the same name. coordlib's own errors cannot be declared, because
-            they would describe the host and not the caller. Neither can `Exception`, `StopIteration` or `StopAsyncIteration`.
+        UsageError: A class cannot be declared, or two have the same name. coordlib's own errors cannot be declared,
+            because they would describe the host and not the caller. Neither can `Exception`, `StopIteration` or
+            `StopAsyncIteration`.
 
     .. versionadded:: 0.1
     """
     for kind in classes:
         if not (isinstance(kind, type) and issubclass(kind, Exception)):
-            raise UsageError(
-                f"raises() takes exception classes, as in @coordlib.raises(OutOfStock); got {kind!r}"
-            )
+            raise UsageError(f"raises() takes exception classes, as in @coordlib.raises(OutOfStock); got {kind!r}")
         if kind is Exception or issubclass(kind, CoordError | StopIteration | StopAsyncIteration):
             raise UsageError(
-                f"a service cannot declare {kind.__name__}, because its caller would misinterpret it. Raise and declare an "
-                "exception class of your own instead"
+                f"a service cannot declare {kind.__name__}, because its caller would misinterpret it. Raise and "
+                "declare an exception class of your own instead"
             )
 
     def declare(method: F) -> F:
@@ -77,9 +71,7 @@ def raises(*classes: type[Exception]) -> Callable[[F], F]:
         declared = dict(declared_by(method))
         for kind in classes:
             if declared.setdefault(kind.__name__, kind) is not kind:
-                raise UsageError(
-                    f"{method.__name__}() declares two classes named {kind.__name__}: rename one"
-                )
+                raise UsageError(f"{method.__name__}() declares two classes named {kind.__name__}: rename one")
         setattr(method, _DECLARED, declared)
         return method
 
@@ -133,7 +125,9 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
         except Exception as failure:
             message += f" (it is declared, but could not be rebuilt here: {text_of_error(failure)})"
     elif report.type_name in declared:
-        message += " (to arrive as that class, it must also be declared by the hosted method, and hold only plain values)"
+        message += (
+            " (to arrive as that class, it must also be declared by the hosted method, and hold only plain values)"
+        )
     cause = (
         ServiceErrorInTransaction(message, type_name=report.type_name, reason="vote-no", gtid=gtid)
         if gtid
@@ -146,7 +140,9 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
 
 
 def _rebuild(kind: type[Exception], state: bytes) -> Exception:
-    """Recreate an exception from its encoded state without calling `__init__`, whose parameters often differ from `args`."""
+    """
+    Recreate an exception from its encoded state without calling `__init__`, whose parameters often differ from `args`.
+    """
     fields = decode_value(state)
     error = kind.__new__(kind, *fields["args"])
     error.args = tuple(fields["args"])

@@ -7,8 +7,8 @@ The calling side of services, inside or outside a transaction.
     with cluster.transaction():
         inventory.reserve("sku-1", 1)  # joins the transaction, whose calls all go to the same host
 
-`signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.network.calls` transports
-the calls.
+`signatures` converts arguments and results. The protocol is in `coordlib.txn.service`, and `node.network.calls`
+transports the calls.
 """
 
 from __future__ import annotations
@@ -27,15 +27,7 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
 from coordlib.config.model import plain_name
-from coordlib.errors import (
-    CallLost,
-    CallTimeout,
-    FlavourError,
-    Overloaded,
-    ServiceUnreachable,
-    UsageError,
-    VoteMissing,
-)
+from coordlib.errors import CallLost, CallTimeout, FlavourError, Overloaded, ServiceUnreachable, UsageError, VoteMissing
 from coordlib.machine.services import Services
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause
@@ -53,14 +45,7 @@ from coordlib.txn.service import (
 from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = [
-    "AsyncService",
-    "Service",
-    "check_service_name",
-    "new_execution",
-    "remember_service_name",
-    "service_for",
-]
+__all__ = ["AsyncService", "Service", "check_service_name", "new_execution", "remember_service_name", "service_for"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -73,7 +58,10 @@ HOST_WAIT_SHARE: Final = 0.5
 """The fraction of its remaining time that a call waits for a host to appear, for example while a web server reloads."""
 
 HOSTS_MAX_AGE_MS: Final = 1000
-"""How long a process reuses the list of a service's hosts, and therefore how long a new host may receive none of its calls."""
+"""
+How long a process reuses the list of a service's hosts, and therefore how long a new host may receive none of its
+calls.
+"""
 
 _NAMES: Final = "_coordlib_service_names"  # an attribute of hosted classes
 
@@ -122,7 +110,9 @@ class _HostDirectory:
         self._cache: dict[str, tuple[int, list[int]]] = {}  # service -> (expiry time, sessions of its hosts)
 
     def cached(self, service: str) -> list[int]:
-        """Return the sessions of the hosts in the order in which to try them, or an empty list if they must be fetched."""
+        """
+        Return the sessions of the hosts in the order in which to try them, or an empty list if they must be fetched.
+        """
         expires_ms, hosts = self._cache.get(service, (0, []))
         return self._rotate(service, hosts) if hosts and self._node.clock() < expires_ms else []
 
@@ -134,9 +124,7 @@ class _HostDirectory:
             return []
         hosts = [session for _, session, *_ in rows]
         # Each process starts with a different host.
-        self._counters.setdefault(
-            service, itertools.count(zlib.crc32(b"%d" % self._node.driver.view.session_id))
-        )
+        self._counters.setdefault(service, itertools.count(zlib.crc32(b"%d" % self._node.driver.view.session_id)))
         self._cache[service] = expires_ms, hosts
         return self._rotate(service, hosts)
 
@@ -168,9 +156,7 @@ class _ServiceBase:
         elif not inspect.ismethod(method) and inspect.isfunction(inspect.unwrap(method)):
             method = _operation_of(method.__name__, method, True)
         elif not isinstance(method, Operation):
-            raise UsageError(
-                f"give the name of an operation, or a method like Inventory.reserve; got {method!r}"
-            )
+            raise UsageError(f"give the name of an operation, or a method like Inventory.reserve; got {method!r}")
         operation, payload = method.name, method.encode_arguments(args, kwargs)
         scope = self._within or current_scope(self._node)
         if scope is None:
@@ -189,9 +175,7 @@ class _ServiceBase:
             raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 
-    def _try_hosts_gen(
-        self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int
-    ) -> OpGen[ServiceReply]:
+    def _try_hosts_gen(self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int) -> OpGen[ServiceReply]:
         """
         Try the hosts of the service one after the other, until one of them receives the call.
 
@@ -215,7 +199,8 @@ class _ServiceBase:
                 break
             yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))
         raise ServiceUnreachable(
-            f"no reachable process hosts service {self._name!r}; nothing was done. Start one, or try again. A process hosts "
+            f"no reachable process hosts service {self._name!r}; nothing was done. Start one, or try again. "
+            "A process hosts "
             "its services only after it has called cluster.host_services(), and a forked child must call that itself"
         )
 
@@ -292,9 +277,7 @@ class _ServiceBase:
             except ServiceUnreachable as error:
                 if not is_lost:
                     raise
-                raise work.abort_later(
-                    "doomed", f"the answer to {self._name}.{operation} was lost"
-                ) from error
+                raise work.abort_later("doomed", f"the answer to {self._name}.{operation} was lost") from error
             except (CallLost, CallTimeout, Overloaded) as error:
                 # Send it again. The host recognizes the sequence number, so the operation does not run twice.
                 is_lost = is_lost or not isinstance(error, Overloaded)
@@ -337,17 +320,18 @@ class Service(_ServiceBase):
         with cluster.transaction():
             cluster.service("inventory").reserve("sku-1", 1)
 
-    Inside a transaction of the same cluster object, the call joins that transaction. Calls are spread over the processes that
-    host the service. Arguments and results must be values that a map can store without a `value_type`. To use other classes,
-    pass the service's class to `Cluster.service`, or pass the method to `call`.
+    Inside a transaction of the same cluster object, the call joins that transaction. Calls are spread over the
+    processes that host the service. Arguments and results must be values that a map can store without a `value_type`.
+    To use other classes, pass the service's class to `Cluster.service`, or pass the method to `call`.
 
     A call raises:
-        ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is declared
+        ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is
+        declared
             with `coordlib.raises` arrives as its own class instead, unless the operation is called only by its name.
         TransactionConflict: The operation had a conflict in this transaction, which `transactional` retries.
         ServiceUnreachable: The call had no effect. If no host could be reached within half of the call's timeout, a
-            transaction that catches this error can still commit, without the service. If the transaction has already called
-            the service, or a host has refused the call, the commit raises `TransactionAborted`.
+            transaction that catches this error can still commit, without the service. If the transaction has already
+            called the service, or a host has refused the call, the commit raises `TransactionAborted`.
         CallTimeout, CallLost: There was no reply, so the operation may or may not have run. Inside a transaction,
             `TransactionAborted` is raised instead.
         ValueUnreadable: The operation has run, but its result does not match the caller's annotation.
@@ -360,25 +344,19 @@ class Service(_ServiceBase):
 
     @overload
     def call(
-        self,
-        operation: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
+        self, operation: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
 
     @overload
-    def call(
-        self, operation: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
+    def call(self, operation: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """
         Run an operation of the service and return its result. The class docstring lists the errors.
 
         Args:
-            operation: The name of the operation, or a method such as `Inventory.reserve`, whose annotations and declared
-                exceptions then apply. The method may be a plain function or an `async def`.
+            operation: The name of the operation, or a method such as `Inventory.reserve`, whose annotations and
+                declared exceptions then apply. The method may be a plain function or an `async def`.
         """
         return self._node.run(self._call_gen(operation, args, kwargs))
 
@@ -400,17 +378,11 @@ class AsyncService(_ServiceBase):
 
     @overload
     async def call(
-        self,
-        operation: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-        /,
-        *args: P.args,
-        **kwargs: P.kwargs,
+        self, operation: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
 
     @overload
-    async def call(
-        self, operation: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
+    async def call(self, operation: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     async def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run an operation of the service and return its result. See `Service.call`."""
@@ -435,9 +407,7 @@ class _TypedService:
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_") or not inspect.isroutine(method := getattr(self._kind, name)):
-            raise AttributeError(
-                f"a service has only the public methods of its class, and {name!r} is not one"
-            )
+            raise AttributeError(f"a service has only the public methods of its class, and {name!r} is not one")
         is_async = inspect.iscoroutinefunction(method)
         if is_async != isinstance(self._service, AsyncService):
             qualified_name = f"{self._kind.__name__}.{name}"

@@ -1,8 +1,8 @@
 """
 Converting the arguments and the result of a service's operation according to its annotations.
 
-Values are sent in the form in which a typed map stores them (see `value_types`), without any class names. Each side uses its
-own annotations, so the caller may have a different version of a class, or none at all.
+Values are sent in the form in which a typed map stores them (see `value_types`), without any class names. Each side
+uses its own annotations, so the caller may have a different version of a class, or none at all.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Operation:
             return get_type_hints(self._method) if is_annotated else {}
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
             raise UsageError(
-                f"an annotation of {self.name}() cannot be read: {error}. Define or import its types in the module, not in "
-                "a function or under TYPE_CHECKING"
+                f"an annotation of {self.name}() cannot be read: {error}. Define or import its types in the module, "
+                "not in a function or under TYPE_CHECKING"
             ) from None
 
     @cached_property
@@ -74,18 +74,16 @@ class Operation:
 
         # Any remaining arguments belong to the last parameter, which is `*args` or `**kwargs`.
         return (
-            [
-                converted(positional[min(place, len(positional) - 1)], value)
-                for place, value in enumerate(args)
-            ],
-            {
-                key: converted(key if key in keywords else keywords[-1], value)
-                for key, value in kwargs.items()
-            },
+            [converted(positional[min(place, len(positional) - 1)], value) for place, value in enumerate(args)],
+            {key: converted(key if key in keywords else keywords[-1], value) for key, value in kwargs.items()},
         )
 
     def encode_arguments(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bytes:
-        """Encode the arguments of a call. Raise `UsageError` if they do not match the parameters or cannot be encoded."""
+        """
+        Encode the arguments of a call.
+
+        Raise `UsageError` if they do not match the parameters or cannot be encoded.
+        """
 
         def to_plain_value(name: str, kind: Any, value: Any) -> Any:
             return decode_value(codec_for(kind, name).encode(value))

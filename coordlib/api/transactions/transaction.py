@@ -1,4 +1,8 @@
-"""The public transaction classes, which delegate to a scope and a life cycle. See the package's docstring for an overview."""
+"""
+The public transaction classes, which delegate to a scope and a life cycle.
+
+See the package's docstring for an overview.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,8 @@ class _TransactionBase:
         """
         Descriptions of the participants that had not confirmed the commit when the block ended. It is normally empty.
 
-        The transaction has committed, but its changes in these participants may remain invisible until recovery finishes them.
+        The transaction has committed, but its changes in these participants may remain invisible until recovery
+        finishes them.
         """
         return self._lifecycle.scope.work.unfinished if self._lifecycle.has_begun else ()
 
@@ -74,7 +79,11 @@ class _TransactionBase:
 
     @property
     def notes(self) -> dict[Any, Any]:
-        """A dict in which a service can keep data between its calls and its `prepare` method. It is local to this process."""
+        """
+        A dict in which a service can keep data between its calls and its `prepare` method.
+
+        It is local to this process.
+        """
         return self._lifecycle.scope.work.notes
 
     @property
@@ -127,10 +136,11 @@ class _TransactionBase:
         """
         Return a context manager for a part of the transaction that may fail on its own.
 
-        If an exception leaves the `with` block, its changes to the replicated state and its hooks are discarded, and the
-        exception propagates. Databases and services are not affected, so use a database's own savepoints for SQL. If a task
-        outside of the block has written in the meantime, its work is undone too, and the transaction can no longer commit.
-        The same is true if the exception comes out of a nested transaction block, which may have used a database.
+        If an exception leaves the `with` block, its changes to the replicated state and its hooks are discarded, and
+        the exception propagates. Databases and services are not affected, so use a database's own savepoints for SQL.
+        If a task outside of the block has written in the meantime, its work is undone too, and the transaction can no
+        longer commit. The same is true if the exception comes out of a nested transaction block, which may have used a
+        database.
         """
         scope = self._scope
         if scope.role is ScopeRole.SERVICE:
@@ -187,7 +197,8 @@ class Transaction(_TransactionBase):
             stock["apples"] -= 1
 
     It commits at the end of the block, or rolls back if the block raises. `Cluster.transaction` lists the errors. In an
-    `async def` whose work runs on threads, such as a FastAPI dependency, use `async with` to avoid blocking the event loop.
+    `async def` whose work runs on threads, such as a FastAPI dependency, use `async with` to avoid blocking the event
+    loop.
 
     .. versionadded:: 0.1
     """
@@ -203,9 +214,10 @@ class Transaction(_TransactionBase):
         """
         Begin the transaction without a `with` block. Call `commit` or `rollback` in the same thread to end it.
 
-        Until then, all of the thread's work is part of the transaction, and raises `TransactionAborted` after the timeout. If
-        this object is dropped instead, the transaction is rolled back and the thread's next operation raises `UsageError`.
-        A hook that refers to this object keeps it alive, so call `rollback` in a `finally` clause instead of relying on that.
+        Until then, all of the thread's work is part of the transaction, and raises `TransactionAborted` after the
+        timeout. If this object is dropped instead, the transaction is rolled back and the thread's next operation
+        raises `UsageError`. A hook that refers to this object keeps it alive, so call `rollback` in a `finally` clause
+        instead of relying on that.
         """
         self._lifecycle.begin(self, is_block=False)
         return self
@@ -247,9 +259,10 @@ class Transaction(_TransactionBase):
         Calling it again with the same resource returns the same connection.
 
         Args:
-            resource: A resource that was registered with `Cluster.resource`, or your own `coordlib.txn.branches.Branch`.
-            using: Your own connection of the resource's driver, which must not be in a transaction. By default the resource
-                provides one. The sessions and connections of an ORM need no enlisting.
+            resource: A resource that was registered with `Cluster.resource`, or your own
+                `coordlib.txn.branches.Branch`.
+            using: Your own connection of the resource's driver, which must not be in a transaction. By default the
+                resource provides one. The sessions and connections of an ORM need no enlisting.
 
         Raises:
             UsageError: The resource is not registered, or cannot be combined with the rest of the transaction.
@@ -295,8 +308,8 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
             connection = await tx.enlist(orders)
             await connection.execute("INSERT INTO orders VALUES ('o-1')")
 
-    If its task is cancelled before the decision has been sent, the transaction is rolled back. After that, it finishes in the
-    background. Its hooks may be `async def` functions.
+    If its task is cancelled before the decision has been sent, the transaction is rolled back. After that, it finishes
+    in the background. Its hooks may be `async def` functions.
 
     .. versionadded:: 0.1
     """
@@ -329,12 +342,14 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     async def enlist(self, resource: object) -> Any: ...
 
     async def enlist(self, resource: Any, *, using: Any = ...) -> Any:
-        """Add a database to the transaction. The connection is asynchronous if its driver is. See `Transaction.enlist`."""
+        """
+        Add a database to the transaction.
+
+        The connection is asynchronous if its driver is. See `Transaction.enlist`.
+        """
         return await enlisting.aenlist(self._scope, resource, using)
 
-    def map(
-        self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None
-    ) -> AsyncMap[K, V]:
+    def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> AsyncMap[K, V]:
         """Return a map that is bound to this transaction, whichever task uses it."""
         scope = self._scope
         return AsyncMap(scope.node, name, codec, value_type, within=scope.buffer)
@@ -367,7 +382,11 @@ def new_transaction(kind: type[X], node: Node, options: Options) -> X:
 
 
 def current_transaction(kind: type[X], node: Node) -> X:
-    """Return the transaction that the caller is in, or raise UsageError. This implements `Cluster.current_transaction`."""
+    """
+    Return the transaction that the caller is in, or raise UsageError.
+
+    This implements `Cluster.current_transaction`.
+    """
     scope = current_scope(node)
     if scope is None or scope.is_inherited:
         raise UsageError(

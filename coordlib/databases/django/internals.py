@@ -114,9 +114,7 @@ class Connection:
     def is_autocommit(self) -> bool:
         """True if the connection is in autocommit mode. Unlike Django's `get_autocommit()`, this does not connect."""
         return bool(
-            self.wrapper.settings_dict["AUTOCOMMIT"]
-            if self.wrapper.connection is None
-            else self.wrapper.autocommit
+            self.wrapper.settings_dict["AUTOCOMMIT"] if self.wrapper.connection is None else self.wrapper.autocommit
         )
 
     # -- atomic() blocks
@@ -249,15 +247,14 @@ class Connection:
 
     # -- opening and closing
 
-    def begin(
-        self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]
-    ) -> None:
+    def begin(self, connect: Callable[..., Any], watch: Callable[[Any], AbstractContextManager[None]]) -> None:
         """
         Open the connection if necessary, and turn autocommit off.
 
         Args:
             connect: Called with a function that opens a connection, and with the keyword arguments for it.
-            watch: Returns a context manager that puts a timeout on the health check or the set-up of a driver's connection.
+            watch: Returns a context manager that puts a timeout on the health check or the set-up of a driver's
+                connection.
         """
         wrapper = self.wrapper
         watches = ExitStack()
@@ -292,11 +289,11 @@ class Connection:
 
 
 class _WatchedCheck:
-    """A wrapper that adds a timeout to the health check of Django's pool, which would otherwise hang on a frozen server."""
+    """
+    A wrapper that adds a timeout to the health check of Django's pool, which would otherwise hang on a frozen server.
+    """
 
-    def __init__(
-        self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]
-    ) -> None:
+    def __init__(self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]) -> None:
         self._check = check
         self._watch = watch
 

@@ -1,12 +1,14 @@
 """
 Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and MariaDB (PyMySQL).
 
-Django has no extension point for the beginning of a transaction, so this module replaces the lookup `connections[alias]`.
-Inside a transaction, the first lookup claims the current thread's connection, which then behaves as in an `atomic()` block.
+Django has no extension point for the beginning of a transaction, so this module replaces the lookup
+`connections[alias]`. Inside a transaction, the first lookup claims the current thread's connection, which then behaves
+as in an `atomic()` block.
 
-Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has the
-request's search path, role and other state. If that connection cannot be the branch's, the statement is refused. Hosted
-services are the exception: their calls run on any of coordlib's threads, so each of their branches gets a new connection.
+Invariant: a statement runs on the connection that Django would have used without coordlib, because only that one has
+the request's search path, role and other state. If that connection cannot be the branch's, the statement is refused.
+Hosted services are the exception: their calls run on any of coordlib's threads, so each of their branches gets a new
+connection.
 """
 
 from __future__ import annotations
@@ -58,28 +60,32 @@ _HARMLESS: Final = re.compile(
     )""",
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
-"""Matches statements that neither write nor take a transaction-scoped lock or setting. Bare function calls do not match."""
+"""
+Matches statements that neither write nor take a transaction-scoped lock or setting.
+
+Bare function calls do not match.
+"""
 
 _SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mariadb"}
 """The kind of server for each supported driver."""
 
 _MUST_CONTINUE: Final = {
     "postgresql": (
-        "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read committed'"
-        " OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
+        "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read "
+        "committed' OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
     ),
     "mariadb": "SELECT @@in_transaction AND @@tx_isolation <> 'READ-COMMITTED'",
 }
-"""For each kind of server, a query that tells whether an open transaction has writes, a snapshot or a cursor to preserve."""
+"""
+For each kind of server, a query that tells whether an open transaction has writes, a snapshot or a cursor to preserve.
+"""
 
-_TENANT: Final = (
-    "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
-)
+_TENANT: Final = "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
 _SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
 
 _DECORATOR_ORDER: Final = (
-    "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an exception "
-    "ends the transaction before it becomes a response"
+    "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an "
+    "exception ends the transaction before it becomes a response"
 )
 
 _QUERY_CACHES: Final = frozenset({"cachalot", "cacheops"})
@@ -104,7 +110,8 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different
-            from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not set.
+            from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not
+            set.
         alias: The database's key in `DATABASES`.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
         has_markers: Whether to use the marker table on MariaDB. See `MariaDB`.
@@ -114,12 +121,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
     """
 
     def __init__(
-        self,
-        name: str | None = None,
-        *,
-        alias: str = "default",
-        is_durable: bool = True,
-        has_markers: bool = True,
+        self, name: str | None = None, *, alias: str = "default", is_durable: bool = True, has_markers: bool = True
     ) -> None:
         if alias not in db.connections.settings:
             raise ConfigError(f"DATABASES has no alias {alias!r}")
@@ -169,15 +171,18 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
     def explain_early_release(self) -> str:
-        """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or "" otherwise."""
+        """
+        Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or "" otherwise.
+        """
         return explain_early_release([self.alias])
 
     def explain_rollback(self) -> str:
         """
-        Return an error message if the request is marked for rollback but its connection is not enlisted, or "" otherwise.
+        Return an error message if the request is marked for rollback but its connection is not enlisted, or ""
+        otherwise.
 
-        This can happen with Django REST framework, which sets the mark without looking up a connection. No branch is created in
-        that case, so there is none to vote against the commit.
+        This can happen with Django REST framework, which sets the mark without looking up a connection. No branch is
+        created in that case, so there is none to vote against the commit.
         """
         connection = Connection.of_thread(self.alias)
         if connection.is_in_view and connection.owner is None and connection.needs_rollback:
@@ -249,7 +254,8 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if self.driver in _SERVERS:
             return make_adapter(self.driver, self.name, self._connect, **options)
         raise ConfigError(
-            f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or 3, or "
+            f"the database {self.alias!r} cannot take part in a transaction: "
+            "that needs PostgreSQL with psycopg 2 or 3, or "
             "MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other aliases "
             "in the setting COORDLIB_DATABASES"
         )
@@ -275,9 +281,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
 
     # -- branches
 
-    def begin(
-        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
-    ) -> DjangoBranch | SavepointBranch:
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> DjangoBranch | SavepointBranch:
         """
         Begin a branch on the current thread's Django connection.
 
@@ -289,19 +293,19 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         transaction = self.find_transaction()
         if transaction is None or transaction.gtid != gtid:
             raise UsageError(
-                "Django's ORM takes part only in the current transaction: enlist it in the thread or task that runs the block"
+                "Django's ORM takes part only in the current transaction: "
+                "enlist it in the thread or task that runs the block"
             )
         if transaction.blocks_event_loop:
             raise UsageError(
                 "Django's ORM cannot take part in a transaction that would commit on the thread of an event loop: in a "
                 "coroutine, write `async with cluster.transaction():`"
             )
-        if caches := _QUERY_CACHES.intersection(
-            app.partition(".")[0] for app in conf.settings.INSTALLED_APPS
-        ):
+        if caches := _QUERY_CACHES.intersection(app.partition(".")[0] for app in conf.settings.INSTALLED_APPS):
             raise ConfigError(
-                f"Django's ORM cannot take part in a transaction while {min(caches)!r} is in INSTALLED_APPS: that app only "
-                "recognises atomic(), so it would cache rows that are stale or were rolled back. Remove it from this service"
+                f"Django's ORM cannot take part in a transaction while {min(caches)!r} is in INSTALLED_APPS: that app "
+                "only recognises atomic(), so it would cache rows that are stale or were rolled back. "
+                "Remove it from this service"
             )
         if transaction.is_service:
             connection = Connection(db.connections.create_connection(self.alias))
@@ -326,13 +330,14 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         """
         if not connection.is_in_view or connection.depth > 1:
             raise UsageError(
-                f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: begin the "
-                "transaction first, or remove that block"
+                f"an atomic() block of {self.alias!r} is around this transaction, and they cannot commit together: "
+                "begin the transaction first, or remove that block"
             )
         if not self._end_empty_request(connection):
             raise UsageError(
-                f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, changed a "
-                "local setting, opened an iterator() or read from a snapshot, so this transaction cannot take its place. Move "
+                f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, "
+                "changed a local setting, opened an iterator() or read from a snapshot, "
+                "so this transaction cannot take its place. Move "
                 "that work inside this transaction, for example by decorating the view with @cluster.transactional, or "
                 f"decorate the view with @transaction.non_atomic_requests(using={self.alias!r})"
             )
@@ -347,10 +352,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
             return False
         adapter, driver = self.adapter, connection.driver_connection
         with connection.internal_use(), _watching(adapter, driver):
-            if (
-                _SERVERS[self.driver] == "postgresql"
-                and driver.info.transaction_status == TransactionStatus.IDLE
-            ):
+            if _SERVERS[self.driver] == "postgresql" and driver.info.transaction_status == TransactionStatus.IDLE:
                 return True
             with driver.cursor() as cursor:
                 cursor.execute(_MUST_CONTINUE[_SERVERS[self.driver]])
@@ -385,7 +387,8 @@ class DjangoBranch(OrmBranch[Django]):
         connection.enter_block(self._ensure_begun)
         connection.owner = self
         try:
-            # If the connection is already open, begin now, because the application could use it without Django noticing.
+            # If the connection is already open, begin now, because the application could use it without Django
+            # noticing.
             if connection.driver_connection is not None:
                 self._ensure_begun()
         except BaseException:
@@ -398,12 +401,8 @@ class DjangoBranch(OrmBranch[Django]):
         connection, adapter = self._connection, self.resource.adapter
         with connection.internal_use():
             try:
-                connection.begin(
-                    partial(connect_within, CONNECT_S, self.resource.driver), partial(_watching, adapter)
-                )
-                self._branch = adapter.enlist(
-                    connection.driver_connection, self.gtid, self.bqual, self._remaining_s
-                )
+                connection.begin(partial(connect_within, CONNECT_S, self.resource.driver), partial(_watching, adapter))
+                self._branch = adapter.enlist(connection.driver_connection, self.gtid, self.bqual, self._remaining_s)
             except BaseException:
                 connection.discard()
                 raise
@@ -413,7 +412,11 @@ class DjangoBranch(OrmBranch[Django]):
         return not self._is_released and self._connection.has_hooks
 
     def flush(self) -> None:
-        """Move Django's `on_commit` hooks to the coordlib transaction. In async code, they run on the connection's thread."""
+        """
+        Move Django's `on_commit` hooks to the coordlib transaction.
+
+        In async code, they run on the connection's thread.
+        """
         tenant = self._read_tenant() if self.is_callee else None
         for hook in self._connection.take_hooks():
             if tenant is not None:
@@ -421,7 +424,9 @@ class DjangoBranch(OrmBranch[Django]):
             self._transaction.on_commit(hook, sync_to_async(hook))
 
     def _read_tenant(self) -> tuple[str, str] | None:
-        """Return the PostgreSQL connection's search path and role, or None if they are the same as on a new connection."""
+        """
+        Return the PostgreSQL connection's search path and role, or None if they are the same as on a new connection.
+        """
         driver = self._connection.driver_connection
         if (
             _SERVERS.get(self.resource.driver) != "postgresql"
@@ -463,10 +468,7 @@ class DjangoBranch(OrmBranch[Django]):
             if not (is_usable and has_user):
                 connection.discard()
             elif self._branch is not None:
-                with (
-                    connection.internal_use(),
-                    _watching(self.resource.adapter, connection.driver_connection),
-                ):
+                with connection.internal_use(), _watching(self.resource.adapter, connection.driver_connection):
                     if ending is Ending.ROLLED_BACK:
                         # A backend such as that of django-tenants must learn that its SET statements are undone.
                         self.connection.rollback()
@@ -597,8 +599,9 @@ def _connection_for(own: Connection) -> Connection:
             if enlisted is own or transaction.is_service:
                 return enlisted
             raise UsageError(
-                f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each thread. "
-                "Do all of its database work on one thread: in a coroutine, use the ORM's async methods or sync_to_async()"
+                f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each "
+                "thread. Do all of its database work on one thread: in a coroutine, "
+                "use the ORM's async methods or sync_to_async()"
             )
     if own.owner is not None:
         raise _taken(alias)
@@ -607,7 +610,8 @@ def _connection_for(own: Connection) -> Connection:
 
 def _taken(alias: str) -> UsageError:
     return UsageError(
-        f"this thread's connection to {alias!r} is in use by another transaction, and Django has only one for each thread. "
+        f"this thread's connection to {alias!r} is in use by another transaction, "
+        "and Django has only one for each thread. "
         "For independent work, such as a transaction with propagation='requires_new', add a second alias for the same "
         "database to DATABASES, or do the work in a new thread"
     )
@@ -615,7 +619,8 @@ def _taken(alias: str) -> UsageError:
 
 def _guard(connection: Connection, sql: object) -> None:
     """
-    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction, and report advisory locks.
+    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction, and report advisory
+    locks.
 
     The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
     """
@@ -631,8 +636,8 @@ def _guard(connection: Connection, sql: object) -> None:
     if (is_foreign or connection.is_in_view) and not (isinstance(sql, str) and _HARMLESS.match(sql)):
         if is_foreign:
             raise UsageError(
-                f"the database {alias!r} is registered with another cluster object than that of this transaction, so the "
-                "statement would commit independently: use only the one that the setting COORDLIB_HANDLE names"
+                f"the database {alias!r} is registered with another cluster object than that of this transaction, so "
+                "the statement would commit independently: use only the one that the setting COORDLIB_HANDLE names"
             )
         connection.has_changes = True
 
@@ -682,10 +687,12 @@ def explain_early_release(aliases: Iterable[str]) -> str:
         connection = _last_used.get({}).get(alias) if is_in_loop else Connection.of_thread(alias)
         if connection is not None and connection.owner is None and connection.depth:
             return (
-                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder could "
+                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, "
+                "so its next holder could "
                 "read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view with "
-                "@transaction.non_atomic_requests. Or register the database, and replace the block by a transaction, which "
-                "keeps its locks until it has committed: `with cluster.transaction(), cluster.lock(name):` also works with "
-                "ATOMIC_REQUESTS"
+                "@transaction.non_atomic_requests. Or register the database, and replace the block by a transaction, "
+                "which "
+                "keeps its locks until it has committed: `with cluster.transaction(), cluster.lock(name):` also works "
+                "with ATOMIC_REQUESTS"
             )
     return ""

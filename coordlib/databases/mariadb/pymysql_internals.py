@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 else:
     Connection = pymysql.connections.Connection
 
-# A statement can still fail after `query` has returned: in a later result set, or while an unbuffered cursor fetches rows.
+# A statement can still fail after `query` has returned: in a later result set, or while an unbuffered cursor fetches
+# rows.
 _READ_METHODS: Final = ("next_result", "_read_packet")
 
 
@@ -45,13 +46,13 @@ def fileno(connection: Connection) -> int:
 
 
 def disconnect(connection: Connection) -> None:
-    """Close the socket without sending anything, in such a way that a later `close()` by the application does not raise."""
+    """
+    Close the socket without sending anything, in such a way that a later `close()` by the application does not raise.
+    """
     connection._force_close()  # type: ignore[attr-defined]
 
 
-def intercept(
-    connection: Connection, query: Callable[[str | bytes, bool], int], read: Callable[..., Any]
-) -> None:
+def intercept(connection: Connection, query: Callable[[str | bytes, bool], int], read: Callable[..., Any]) -> None:
     """
     Replace the methods through which cursors use the connection, and prevent it from reconnecting.
 
@@ -79,7 +80,9 @@ def take_socket(connection: Connection) -> Connection:
 
 
 def _refuse_to_reconnect(sock: object = None) -> NoReturn:
-    """Raise an error when `ping(reconnect=True)` tries to reconnect, because later statements would commit immediately."""
+    """
+    Raise an error when `ping(reconnect=True)` tries to reconnect, because later statements would commit immediately.
+    """
     raise pymysql.OperationalError(
         CR.CR_SERVER_GONE_ERROR, "the connection was lost along with its transaction, so it cannot reconnect"
     )

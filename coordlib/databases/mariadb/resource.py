@@ -3,23 +3,26 @@ MariaDB 10.5 or later, through PyMySQL, with XA statements.
 
 The pitfalls, and how this adapter avoids them:
 
-* A prepared branch belongs to its connection for as long as that is open. On another connection, XA COMMIT answers "unknown
-  XID", just as it does for a branch that has ended. So each branch inserts a *marker* into the table `coordlib_tx` before it
-  prepares. A locking read of that row proves the state: committed if it exists, rolled back if not, and open if it is locked.
-* While a connection closes, there is a moment in which the server accepts XA COMMIT for its branch from another connection,
-  answers OK, and does nothing. The branch then keeps its locks, unlisted, until the server restarts (seen with 10.11.19, in 1
-  of 300 commits right after a disconnection). So a branch holds a named lock (`GET_LOCK`), which the server frees when the
-  connection closes. Other connections wait for some time after that, and check the marker after the OK.
-* An error in reply to XA PREPARE or XA COMMIT does not prove that the statement had no effect, because the session may have
-  been killed just after it. Only errors that report a rollback are taken as one.
-* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter watches
-  the connection's results. A rollback to an earlier savepoint clears the error.
-* The server does not report whether a transaction has written, so the adapter compares the session's counters of written rows.
-* The server ends statements, lock waits and idle sessions at the transaction's timeout. Otherwise a process that hangs would
-  keep its prepared branch locked, since no other connection can finish it. These are session settings, which are restored
-  afterwards. The `watchdog` handles a server that has stopped answering.
-* Before 10.5, the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables without
-  transactions (MyISAM, Aria) keep their changes even after a rollback.
+* A prepared branch belongs to its connection for as long as that is open. On another connection, XA COMMIT answers
+  "unknown XID", just as it does for a branch that has ended. So each branch inserts a *marker* into the table
+  `coordlib_tx` before it prepares. A locking read of that row proves the state: committed if it exists, rolled back if
+  not, and open if it is locked.
+* While a connection closes, there is a moment in which the server accepts XA COMMIT for its branch from another
+  connection, answers OK, and does nothing. The branch then keeps its locks, unlisted, until the server restarts (seen
+  with 10.11.19, in 1 of 300 commits right after a disconnection). So a branch holds a named lock (`GET_LOCK`), which
+  the server frees when the connection closes. Other connections wait for some time after that, and check the marker
+  after the OK.
+* An error in reply to XA PREPARE or XA COMMIT does not prove that the statement had no effect, because the session may
+  have been killed just after it. Only errors that report a rollback are taken as one.
+* A transaction continues after a failed statement, whereas we treat an ignored error as a vote of NO. So the adapter
+  watches the connection's results. A rollback to an earlier savepoint clears the error.
+* The server does not report whether a transaction has written, so the adapter compares the session's counters of
+  written rows.
+* The server ends statements, lock waits and idle sessions at the transaction's timeout. Otherwise a process that hangs
+  would keep its prepared branch locked, since no other connection can finish it. These are session settings, which are
+  restored afterwards. The `watchdog` handles a server that has stopped answering.
+* Before 10.5, the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables
+  without transactions (MyISAM, Aria) keep their changes even after a rollback.
 """
 
 from __future__ import annotations
@@ -69,8 +72,8 @@ _VERSION_MIN: Final = (10, 5)
 _NOTA: Final = 1397  # XAER_NOTA: no such XID, or it belongs to another connection
 _RMFAIL: Final = 1399  # XAER_RMFAIL: the statement is not allowed in this state
 _RMFAIL_ADVICE: Final = (
-    "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit implicitly, "
-    "such as CREATE, outside of it"
+    "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit "
+    "implicitly, such as CREATE, outside of it"
 )
 _LOCK_WAIT: Final = ER.LOCK_WAIT_TIMEOUT
 _DEADLOCK: Final = ER.LOCK_DEADLOCK
@@ -79,11 +82,19 @@ _DENIED: Final = (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR)
 _CONFLICTS: Final = (_LOCK_WAIT, *_ROLLED_BACK)
 
 _DETACHED_S: Final = 0.5
-"""How long to wait after a branch's connection closes before finishing it on another. The server needs only microseconds."""
+"""
+How long to wait after a branch's connection closes before finishing it on another.
+
+The server needs only microseconds.
+"""
 
 _DETACHED_MAX: Final = 10_000
 _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
-"""How long marker rows are kept, which is longer than the log keeps outcomes. An older branch that has vanished is a HAZARD."""
+"""
+How long marker rows are kept, which is longer than the log keeps outcomes.
+
+An older branch that has vanished is a HAZARD.
+"""
 _PRUNED_MAX: Final = 10_000
 
 _CREATE: Final = (
@@ -123,8 +134,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         name: The name of the resource, which must be the same in every process that uses this database.
         connect: A function that returns a new connection, as an alternative to `parameters`. It runs on another thread.
         configure: Called with each new connection.
-        connections_max: The maximum number of connections that the transactions of this process use at once. Beyond that,
-            `enlist` waits, and raises `WaitTimeout` at the transaction's timeout. Recovery may use up to 8 more.
+        connections_max: The maximum number of connections that the transactions of this process use at once. Beyond
+            that, `enlist` waits, and raises `WaitTimeout` at the transaction's timeout. Recovery may use up to 8 more.
         idle_max: The maximum number of idle connections to keep.
         has_markers: Whether prepared branches leave a row in the table `coordlib_tx`, which is created on first use if
             the user has the privilege. Without the table, the outcome of a prepared branch that has vanished is unknown
@@ -171,30 +182,26 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         )
         numbers = re.match(r"(?:5\.5\.5-)?(\d+)\.(\d+)", version)
         if "MariaDB" not in version or numbers is None:
-            raise ConfigError(
-                f"{self.name!r} is {version}: only MariaDB 10.5 or later is supported, not MySQL"
-            )
+            raise ConfigError(f"{self.name!r} is {version}: only MariaDB 10.5 or later is supported, not MySQL")
         if (int(numbers[1]), int(numbers[2])) < _VERSION_MIN:
             raise ConfigError(
                 f"{self.name!r} is MariaDB {version}, which rolls back a prepared branch when its connection closes: "
                 "10.5 or later is needed"
             )
         if is_replica:
-            raise ConfigError(
-                f"{self.name!r} is read-only (read_only = ON), as a replica is: connect to the primary"
-            )
+            raise ConfigError(f"{self.name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
         try:
             for verb in ("START", "END", "ROLLBACK"):
                 _execute(connection, f"XA {verb} 'coordlib {connection.thread_id()}'")  # type: ignore[no-untyped-call]
         except pymysql.MySQLError as exc:
             raise ConfigError(
-                f"{self.name!r} has no XA transactions, so it cannot prepare ({_text(exc)}). A server with Galera replication "
-                "(wsrep_on = ON) never has them: use one without it, for example a primary with replicas"
+                f"{self.name!r} has no XA transactions, so it cannot prepare ({_text(exc)}). A server with Galera "
+                "replication (wsrep_on = ON) never has them: use one without it, for example a primary with replicas"
             ) from exc
         if flushes not in (1, 3) and self._is_durable:
             raise ConfigError(
-                f"{self.name!r} has innodb_flush_log_at_trx_commit = {flushes} and may lose prepared branches in a power "
-                "failure: set it to 1, or pass is_durable=False for a test server"
+                f"{self.name!r} has innodb_flush_log_at_trx_commit = {flushes} and may lose prepared branches in a "
+                "power failure: set it to 1, or pass is_durable=False for a test server"
             )
         if self._has_markers:
             self._markers = self._ensure_marker_table(connection, database)
@@ -225,7 +232,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Return True if `error` is a deadlock or a lock wait timeout, after which retrying the transaction may succeed."""
+        """
+        Return True if `error` is a deadlock or a lock wait timeout, after which retrying the transaction may succeed.
+        """
         found = error_of(pymysql.MySQLError, error)
         if found is not None and _code(found) == ER.SP_DOES_NOT_EXIST and found.__context__ is not None:
             # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
@@ -280,9 +289,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
             text = bytes(data).decode("latin-1")
             gtid, bqual = parse_gtrid(cluster, text[:gtrid_size]), parse_bqual(text[gtrid_size:])
             if gtid is not None and bqual is not None and self.is_mine(bqual):
-                found.append(
-                    PreparedBranch(gtid, bqual, f"{text[:gtrid_size]},{text[gtrid_size:]},{format_id}")
-                )
+                found.append(PreparedBranch(gtid, bqual, f"{text[:gtrid_size]},{text[gtrid_size:]},{format_id}"))
         return sorted(found)
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
@@ -297,9 +304,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
             lambda connection: self._finish_from_elsewhere(connection, branch.gtid, branch.bqual, commit)
         )
 
-    def _finish_from_elsewhere(
-        self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool
-    ) -> Finish:
+    def _finish_from_elsewhere(self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """Finish a branch that was prepared on another connection."""
         if self._has_markers:
             with contextlib.suppress(ResourceBusy):  # the marker is locked, so the branch is still open
@@ -342,27 +347,25 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
             ResourceBusy: The branch is still open on another connection.
         """
         if not self._has_markers:
-            if any(
-                (gtid, bqual) == (found.gtid, found.bqual)
-                for found in self._prepared_on(self.cluster, connection)
-            ):
+            if any((gtid, bqual) == (found.gtid, found.bqual) for found in self._prepared_on(self.cluster, connection)):
                 raise ResourceBusy("the branch's connection is still open")
             return None
         if self._is_marked(connection, gtid, bqual):
             return True
-        horizon, is_replica = _row(
-            connection, f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''"
-        )
+        horizon, is_replica = _row(connection, f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''")
         if is_replica:
             raise pymysql.OperationalError(
-                ER.OPTION_PREVENTS_STATEMENT,
-                "the server is read-only, so it may be a replica that lacks the branch",
+                ER.OPTION_PREVENTS_STATEMENT, "the server is read-only, so it may be a replica that lacks the branch"
             )
         # Before the horizon, the marker may have been pruned.
         return None if horizon is not None and gtid < horizon else False
 
     def _is_marked(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool:
-        """Return True if the marker table has a committed row for the branch. Raise `ResourceBusy` if the row is locked."""
+        """
+        Return True if the marker table has a committed row for the branch.
+
+        Raise `ResourceBusy` if the row is locked.
+        """
         key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
         try:
             row = _row(connection, f"SELECT 1 FROM {self._markers} WHERE {key} LOCK IN SHARE MODE NOWAIT")
@@ -435,7 +438,8 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         is_in_transaction, self._isolation, self._writes_before, *timeouts = _row(self.connection, _SESSION)
         if is_in_transaction:
             raise UsageError(
-                f"a connection to {self.resource.name!r} is in a transaction of its own: commit or roll back before enlisting"
+                f"a connection to {self.resource.name!r} is in a transaction of its own: "
+                "commit or roll back before enlisting"
             )
         self._timeouts_before = before = _Timeouts(*timeouts)
         remaining_s = self._remaining_ms() / 1000

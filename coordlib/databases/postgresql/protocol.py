@@ -5,23 +5,26 @@ Two-phase commit on PostgreSQL 13 or later, for any driver.
 
 The pitfalls, and how this adapter avoids them:
 
-* COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence* in its
-  bqual: its transaction number, and the server's system identifier and timeline. `pg_xact_status` then reports the outcome.
-* That status is proof only if PREPARE is known to have succeeded. Until then the number may not be on disk, and after a crash
-  the server gives it to another transaction. So a one-phase COMMIT whose answer is lost has an unknown outcome, and the status
-  "committed" means nothing for a branch whose answer to PREPARE was lost.
-* Managed servers may refuse the functions that report the system identifier or the timeline. Branches work without them, but
-  the outcome of a branch that has vanished may then be impossible to prove, which is reported as a HAZARD.
+* COMMIT PREPARED fails if the transaction has already ended, without saying how it ended. So a branch stores *evidence*
+  in its bqual: its transaction number, and the server's system identifier and timeline. `pg_xact_status` then reports
+  the outcome.
+* That status is proof only if PREPARE is known to have succeeded. Until then the number may not be on disk, and after a
+  crash the server gives it to another transaction. So a one-phase COMMIT whose answer is lost has an unknown outcome,
+  and the status "committed" means nothing for a branch whose answer to PREPARE was lost.
+* Managed servers may refuse the functions that report the system identifier or the timeline. Branches work without
+  them, but the outcome of a branch that has vanished may then be impossible to prove, which is reported as a HAZARD.
 * If the application ends the transaction in SQL, its next statement begins another one. A setting that is local to the
   transaction tells the two apart.
-* A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a NOTIFY, which
-  goes out with the vote. The server refuses to prepare a transaction that has both written and sent a NOTIFY.
-* Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The statements
-  that psycopg prepares automatically would be missing there, so that feature is turned off.
-* The server ends statements, lock waits and idle sessions at the transaction's timeout. The `watchdog` handles a server that
-  has stopped answering.
+* A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a
+  NOTIFY, which goes out with the vote. The server refuses to prepare a transaction that has both written and sent a
+  NOTIFY.
+* Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The
+  statements that psycopg prepares automatically would be missing there, so that feature is turned off.
+* The server ends statements, lock waits and idle sessions at the transaction's timeout. The `watchdog` handles a server
+  that has stopped answering.
 
-On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT PREPARED.
+On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT
+PREPARED.
 """
 
 from __future__ import annotations
@@ -56,22 +59,14 @@ from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY, LockStatement
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
 
-__all__ = [
-    "AsyncPostgreSQLBranch",
-    "DriverConnection",
-    "PostgreSQLBase",
-    "PostgreSQLBranch",
-    "TransactionStatus",
-]
+__all__ = ["AsyncPostgreSQLBranch", "DriverConnection", "PostgreSQLBase", "PostgreSQLBranch", "TransactionStatus"]
 
 T = TypeVar("T")
 
 _VERSION_MIN: Final = 130000
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000
 _BRANCH_SETTING: Final = "coordlib.branch"
-_EVIDENCE: Final = struct.Struct(
-    ">QII"
-)  # transaction number, system, timeline; the last two are 0 if unknown
+_EVIDENCE: Final = struct.Struct(">QII")  # transaction number, system, timeline; the last two are 0 if unknown
 
 # SQLSTATE codes
 _INVALID_PARAMETER_VALUE: Final = "22023"
@@ -176,7 +171,9 @@ class DriverConnection(Protocol):
         """Send statements in one message without beginning a transaction, and return the rows of the last one."""
 
     def begin(self, sql: str) -> Flow[Rows]:
-        """Begin a transaction with the connection's configured options, and `execute` the statements in `sql` inside it."""
+        """
+        Begin a transaction with the connection's configured options, and `execute` the statements in `sql` inside it.
+        """
 
     def prepare(self, sql: str) -> Flow[None]:
         """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
@@ -227,7 +224,11 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         raise NotImplementedError
 
     def wrap(self, connection: Any, *, is_guarded: bool = False) -> DriverConnection:
-        """Wrap a DB-API connection. With `is_guarded`, psycopg and psycopg2 refuse to commit or roll back during a branch."""
+        """
+        Wrap a DB-API connection.
+
+        With `is_guarded`, psycopg and psycopg2 refuse to commit or roll back during a branch.
+        """
         raise NotImplementedError
 
     def _set_up(self, connection: DriverConnection) -> None:
@@ -239,12 +240,16 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         return False
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Return True for a serialization failure or a deadlock, after which the transaction may succeed if it runs again."""
+        """
+        Return True for a serialization failure or a deadlock, after which the transaction may succeed if it runs again.
+        """
         found = error_of(self._error_class, error)
         return found is not None and sqlstate_of(found).startswith("40")
 
     def run(self, flow: Flow[T]) -> T:
-        """Run a generator of database operations (a `Flow`) to completion on a blocking connection, and return its result."""
+        """
+        Run a generator of database operations (a `Flow`) to completion on a blocking connection, and return its result.
+        """
         return run(flow)
 
     # -- branches
@@ -257,8 +262,8 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
 
         `first_sql`, which may be empty, is sent in the same message. Return the branch and the rows that it selects.
 
-        If the connection is already in a transaction, the branch continues it. In that case, the driver cannot be made to
-        refuse `commit()` and `rollback()`.
+        If the connection is already in a transaction, the branch continues it. In that case, the driver cannot be made
+        to refuse `commit()` and `rollback()`.
         """
         is_idle = self.wrap(connection).status == TransactionStatus.IDLE
         wrapped = self.wrap(connection, is_guarded=is_idle)
@@ -290,15 +295,13 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
-            raise ConfigError(
-                f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)"
-            )
+            raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
         # A resource without a cluster, as in a projection, only ever commits in one phase.
         if self._cluster is not None and prepared_max == "0":
             raise ConfigError(
                 f"{self.name!r} has max_prepared_transactions = 0, the default, and cannot prepare: set it in "
-                "postgresql.conf or your provider's parameters to at least the number of branches that may be prepared at "
-                "once, and restart the server"
+                "postgresql.conf or your provider's parameters to at least the number of branches that may be "
+                "prepared at once, and restart the server"
             )
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
@@ -307,9 +310,7 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
             )
         # A pooler answers in place of the server, with a process id of its own.
         may_prepare = connection.backend_pid == int(backend_pid) or self._keeps_prepared_statements
-        server = _Server(
-            int(version), int(statement_timeout_ms), _system_tag(system), bool(timeline), may_prepare
-        )
+        server = _Server(int(version), int(statement_timeout_ms), _system_tag(system), bool(timeline), may_prepare)
         self._servers[connection.driver] = server
         return server
 
@@ -366,8 +367,8 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
 
 
 _ENDED_IN_SQL: Final = (
-    "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to the block "
-    "that enlisted the connection"
+    "the application ended the transaction itself; what it committed stays committed. Leave COMMIT and ROLLBACK to "
+    "the block that enlisted the connection"
 )
 _PROBLEMS: Final[dict[int, str]] = {
     TransactionStatus.INERROR: "a statement failed in it, and the application continued. To ignore an error, run the "
@@ -420,7 +421,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._connection.close()
 
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
-        """Commit or roll back the prepared branch on a pooled connection, instead of the connection that prepared it."""
+        """
+        Commit or roll back the prepared branch on a pooled connection, instead of the connection that prepared it.
+        """
         raise NotImplementedError
 
     def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
@@ -433,8 +436,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         continues = may_continue and connection.status == TransactionStatus.INTRANS
         if self.is_connected and connection.status != TransactionStatus.IDLE and not continues:
             raise UsageError(
-                f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its own: "
-                "commit or roll back before enlisting"
+                f"a connection to {name!r} is {TransactionStatus(connection.status).name}, in a transaction of its "
+                "own: commit or roll back before enlisting"
             )
         self._watch_socket(connection.fileno())
         try:
@@ -459,7 +462,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._has_lost_lock = True
 
     def _settings(self, server: _Server) -> str:
-        # Use SET rather than SELECT set_config(), because the application cannot choose an isolation level after a query.
+        # Use SET rather than SELECT set_config(), because the application cannot choose an isolation level after a
+        # query.
         timeout_ms = self._remaining_ms()
         settings = (
             f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "
@@ -479,7 +483,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """
         Check that the application has not ended the branch's transaction, and that the transaction has not failed.
 
-        Return the packed transaction number, system id and timeline if the branch has written anything, and b"" otherwise.
+        Return the packed transaction number, system id and timeline if the branch has written anything, and b""
+        otherwise.
 
         Raises:
             BranchFailed: The check has failed, and the branch has been rolled back.
@@ -513,9 +518,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {problem}")
         if problem is _ENDED_IN_SQL:  # TransactionAborted would claim that nothing has happened
             failed.for_caller = HeuristicOutcome(
-                f"the transaction is aborted, but in {name!r} {problem}",
-                gtid=self.gtid,
-                branches=[self.bqual.hex()],
+                f"the transaction is aborted, but in {name!r} {problem}", gtid=self.gtid, branches=[self.bqual.hex()]
             )
         return failed
 
@@ -603,7 +606,11 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._end_as(finish, commit)
 
     def _rollback_unprepared_gen(self) -> Flow[None]:
-        """Roll back a branch that is not prepared. If that is impossible, close the connection, which has the same effect."""
+        """
+        Roll back a branch that is not prepared.
+
+        If that is impossible, close the connection, which has the same effect.
+        """
         connection = self._connection
         try:
             if connection.status in (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN):
@@ -647,9 +654,7 @@ class PostgreSQLBranch(_Branch):
 
     def has_written(self) -> bool:
         try:
-            ((xid,),) = self.resource.run(
-                self._connection.execute("SELECT pg_current_xact_id_if_assigned()::text")
-            )
+            ((xid,),) = self.resource.run(self._connection.execute("SELECT pg_current_xact_id_if_assigned()::text"))
         except self._connection.error_class:
             return True
         return bool(xid)
@@ -658,14 +663,12 @@ class PostgreSQLBranch(_Branch):
         """
         Take every advisory lock that the session holds at transaction level too, which never has to wait.
 
-        Return False if the locks do not protect the branch's work even so. At the level REPEATABLE READ, the statement that
-        waited for a lock had already taken the snapshot, so the branch cannot see the rows of the previous holder.
+        Return False if the locks do not protect the branch's work even so. At the level REPEATABLE READ, the statement
+        that waited for a lock had already taken the snapshot, so the branch cannot see the rows of the previous holder.
         """
         self._is_keeping_locks = True
         try:
-            ((isolation, _),) = self.resource.run(
-                self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS))
-            )
+            ((isolation, _),) = self.resource.run(self._connection.execute(self._with_deferred(_KEEP_ADVISORY_LOCKS)))
         except self._connection.error_class:
             self._connection.close()  # a failed transaction cannot unlock, so this is the only way to free the locks
             return False
@@ -727,9 +730,7 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
 
 def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
     try:
-        yield from _execute_as_owner_gen(
-            connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'"
-        )
+        yield from _execute_as_owner_gen(connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
     except connection.error_class as exc:
         if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
             raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
@@ -800,9 +801,11 @@ def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool 
 
 def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[list[str]]:
     """
-    Return the single row of `select`, followed by the server's system identifier and timeline, which are "" if it refuses.
+    Return the single row of `select`, followed by the server's system identifier and timeline, which are "" if it
+    refuses.
 
-    Checking privileges would not be enough, because some providers replace these functions with ones that raise an error.
+    Checking privileges would not be enough, because some providers replace these functions with ones that raise an
+    error.
     """
     needs_savepoint = connection.status == TransactionStatus.INTRANS
     if needs_savepoint:

@@ -1,8 +1,8 @@
 """
 The PostgreSQL adapter on the psycopg2 connections of an ORM. It uses only the driver's public interface.
 
-psycopg2 keeps its own record of whether a transaction is open, and sends BEGIN before a statement if it believes that none is.
-It does not notice when a statement ends the transaction, so this module has to keep that record correct.
+psycopg2 keeps its own record of whether a transaction is open, and sends BEGIN before a statement if it believes that
+none is. It does not notice when a statement ends the transaction, so this module has to keep that record correct.
 """
 
 from __future__ import annotations
@@ -17,19 +17,11 @@ from psycopg2 import extensions
 
 from coordlib import system
 from coordlib.databases.base import Flow, Rows, unwrap
-from coordlib.databases.postgresql.protocol import (
-    DriverConnection,
-    PostgreSQLBase,
-    PostgreSQLBranch,
-    TransactionStatus,
-)
+from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, PostgreSQLBranch, TransactionStatus
 
 __all__ = ["Psycopg2PostgreSQL"]
 
-_SNAPSHOT_LEVELS: Final = (
-    extensions.ISOLATION_LEVEL_REPEATABLE_READ,
-    extensions.ISOLATION_LEVEL_SERIALIZABLE,
-)
+_SNAPSHOT_LEVELS: Final = (extensions.ISOLATION_LEVEL_REPEATABLE_READ, extensions.ISOLATION_LEVEL_SERIALIZABLE)
 
 
 class Psycopg2PostgreSQL(PostgreSQLBase):
@@ -44,10 +36,10 @@ class Psycopg2PostgreSQL(PostgreSQLBase):
         super().__init__(name, psycopg2, **options)
         self._custom_connect = connect
 
-    def enlist(
-        self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
-    ) -> PostgreSQLBranch:
-        """Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch has ended."""
+    def enlist(self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> PostgreSQLBranch:
+        """
+        Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch has ended.
+        """
         return self._start(_Psycopg2Connection(connection, is_guarded=True), gtid, bqual, remaining_s)
 
     def _dial(self) -> DriverConnection:
@@ -146,9 +138,7 @@ class _Psycopg2Connection:
 
     def rollback(self) -> Flow[None]:
         if self._is_guarded and self.driver.status == extensions.STATUS_READY:
-            self._query(
-                "SELECT"
-            )  # a failed commit leaves the guard on, and only ending a transaction removes it
+            self._query("SELECT")  # a failed commit leaves the guard on, and only ending a transaction removes it
         yield self.driver.tpc_rollback() if self._is_guarded else self.driver.rollback()
 
 

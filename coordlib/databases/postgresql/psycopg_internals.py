@@ -1,8 +1,8 @@
 """
 Everything that depends on the internals of psycopg 3.
 
-The adapter's own statements bypass the driver's cursors, which are slower and would begin a transaction of their own. That
-also lets one thread send a statement to several servers before it waits for the first answer.
+The adapter's own statements bypass the driver's cursors, which are slower and would begin a transaction of their own.
+That also lets one thread send a statement to several servers before it waits for the first answer.
 """
 
 from __future__ import annotations

@@ -8,14 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from coordlib.databases.base import (
-    CONNECT_S,
-    CONNECTIONS_MAX,
-    IdleConnections,
-    arun,
-    check_configure,
-    missing_driver,
-)
+from coordlib.databases.base import CONNECT_S, CONNECTIONS_MAX, IdleConnections, arun, check_configure, missing_driver
 from coordlib.databases.postgresql.protocol import (
     AsyncPostgreSQLBranch,
     DriverConnection,
@@ -53,11 +46,13 @@ class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.Asy
             same role in every process, because only the owner of a prepared transaction or a superuser can finish it.
         connect: A function that returns a new connection, as an alternative to `conninfo`. It runs on another thread.
         configure: Called with each new blocking connection, in a transaction of its own. Not supported in async code.
-        connections_max: The maximum number of connections that the transactions of this process use at once. Beyond that,
-            `enlist` waits, and raises `WaitTimeout` at the transaction's timeout. Recovery may use up to 8 more.
+        connections_max: The maximum number of connections that the transactions of this process use at once. Beyond
+            that, `enlist` waits, and raises `WaitTimeout` at the transaction's timeout. Recovery may use up to 8 more.
         idle_max: The maximum number of idle connections to keep.
-        is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power failure.
-        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to `connect`.
+        is_durable: Pass False to accept a server with `fsync` off, which could lose prepared branches in a power
+            failure.
+        parameters: Further arguments for `psycopg.connect`. `connect_timeout` is 5 s by default, and also applies to
+            `connect`.
     """
 
     def __init__(
@@ -72,9 +67,7 @@ class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.Asy
         is_durable: bool = True,
         **parameters: Any,
     ) -> None:
-        super().__init__(
-            name, psycopg, connections_max=connections_max, idle_max=idle_max, is_durable=is_durable
-        )
+        super().__init__(name, psycopg, connections_max=connections_max, idle_max=idle_max, is_durable=is_durable)
         try:
             has_timeout = "connect_timeout" in psycopg.conninfo.conninfo_to_dict(conninfo)
         except psycopg.ProgrammingError:
@@ -96,15 +89,14 @@ class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.Asy
 
     # -- branches
 
-    async def abegin(
-        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
-    ) -> AsyncPostgreSQLBranch:
+    async def abegin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> AsyncPostgreSQLBranch:
         """Begin a branch on one of the resource's own asynchronous connections, in the running event loop."""
         self.check_bqual(bqual)
         if self._custom_connect is not None or self._configure is not None:
             raise UsageError(
-                f"{self.name!r} makes blocking connections (connect=... or configure=...): for tasks, create the resource with "
-                "a conninfo and parameters, such as options='-c search_path=shop', or enlist your own connection with using=..."
+                f"{self.name!r} makes blocking connections (connect=... or configure=...): for tasks, create the "
+                "resource with a conninfo and parameters, such as options='-c search_path=shop', "
+                "or enlist your own connection with using=..."
             )
         release = await self._branch_limit.get().aacquire(remaining_s())
         try:
@@ -144,11 +136,7 @@ class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.Asy
         return await begin_on(PsycopgConnection(driver))
 
     def enlist(
-        self,
-        connection: psycopg.Connection[Any],
-        gtid: bytes,
-        bqual: bytes,
-        remaining_s: Callable[[], float],
+        self, connection: psycopg.Connection[Any], gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> PostgreSQLBranch:
         """
         Begin a branch on the application's connection, which is idle again when the branch has ended.
@@ -162,11 +150,7 @@ class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.Asy
         return self._start(PsycopgConnection(connection), gtid, bqual, remaining_s)
 
     async def aenlist(
-        self,
-        connection: psycopg.AsyncConnection[Any],
-        gtid: bytes,
-        bqual: bytes,
-        remaining_s: Callable[[], float],
+        self, connection: psycopg.AsyncConnection[Any], gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncPostgreSQLBranch:
         """Begin a branch on the application's asynchronous connection. This is the async counterpart of `enlist`."""
         if not isinstance(connection, psycopg.AsyncConnection):

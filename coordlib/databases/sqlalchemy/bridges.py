@@ -1,7 +1,8 @@
 """
 The PostgreSQL adapter on the connections of an asynchronous SQLAlchemy engine, with psycopg or asyncpg.
 
-The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event loop.
+The blocking methods of its branches work only inside SQLAlchemy's `greenlet_spawn`, where they do not block the event
+loop.
 """
 
 from __future__ import annotations
@@ -187,7 +188,8 @@ class _AsyncpgConnection:
     async def _exchange(self, sql: str) -> Rows:
         earlier, separator, last = sql.rpartition("; ")
         if last.startswith("SELECT"):
-            # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except COPY's.
+            # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except
+            # COPY's.
             output = await copy_from_asyncpg(self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT")
             return _parse_copy_output(output)
         if sql.startswith("SHOW"):

@@ -49,7 +49,11 @@ def connections_of(session: Session) -> set[Connection]:
 
 
 def watch_changes(before_change: Callable[[Session], object]) -> None:
-    """Call `before_change` whenever an object in any session is modified or deleted. Sessions have no event for that."""
+    """
+    Call `before_change` whenever an object in any session is modified or deleted.
+
+    Sessions have no event for that.
+    """
     modify, delete = InstanceState._modified_event, Session._delete_impl
 
     def report_and_modify(state: InstanceState[Any], *arguments: Any, **options: Any) -> None:
@@ -66,7 +70,9 @@ def watch_changes(before_change: Callable[[Session], object]) -> None:
 
 
 def undo_insert(state: InstanceState[Any], *, has_its_values: bool) -> None:
-    """Make an object whose row was rolled back transient again, or else make sessions refuse it as they do a deleted one."""
+    """
+    Make an object whose row was rolled back transient again, or else make sessions refuse it as they do a deleted one.
+    """
     if state.key is None or (instance := state.obj()) is None:
         return
     if (session := state.session) is not None:
@@ -93,7 +99,11 @@ def close(pooled: Any, *, is_rolled_back: bool) -> None:
 
 
 def replay_checkout(pool: Pool, checkout: Any) -> None:
-    """Call the pool's listeners as if the connection were returned and checked out again. They run their SQL on `checkout`."""
+    """
+    Call the pool's listeners as if the connection were returned and checked out again.
+
+    They run their SQL on `checkout`.
+    """
     record = checkout._connection_record
     state = PoolResetState(transaction_was_reset=False, terminate_only=False, asyncio_safe=True)
     pool.dispatch.reset(checkout, record, state)
@@ -174,7 +184,8 @@ def connect_outside_pool(engine: Engine) -> Any:
     """Open a DB-API connection with the engine's settings and `connect` listeners."""
     pool = NullPool(engine.pool._creator, dialect=engine.dialect)
     for listener in list(engine.pool.dispatch.connect):
-        # A one-time listener initialises the dialect. If it ran here, the application's first session would not wait for it.
+        # A one-time listener initialises the dialect. If it ran here, the application's first session would not wait
+        # for it.
         if not getattr(listener, "__qualname__", "").startswith("only_once."):
             event.listen(pool, "connect", partial(listener))
     pooled = pool.connect()
@@ -212,7 +223,11 @@ def intercept_connecting(engine: Engine) -> None:
 
 
 def can_block(engine: Engine) -> bool:
-    """Return True if the caller can use the engine's blocking interface. An asynchronous engine needs `greenlet_spawn`."""
+    """
+    Return True if the caller can use the engine's blocking interface.
+
+    An asynchronous engine needs `greenlet_spawn`.
+    """
     if not engine.dialect.is_async:
         return True
     from greenlet import getcurrent  # only asynchronous engines need this package
@@ -226,7 +241,11 @@ def begin_asyncpg(adapted: Any) -> Any:
 
 
 async def copy_from_asyncpg(connection: Any, sql: str) -> str:
-    """Run statements that end with COPY TO STDOUT, and return its output. The public methods accept no other statements."""
+    """
+    Run statements that end with COPY TO STDOUT, and return its output.
+
+    The public methods accept no other statements.
+    """
     output = bytearray()
 
     async def collect(chunk: bytes) -> None:

@@ -1,12 +1,12 @@
 """
 The objects that the pool of a registered engine hands out.
 
-Every session and connection gets a `Checkout`. Outside a transaction, it forwards everything to a pooled connection of its own.
-Inside one, it borrows the connection of the transaction's branch. A checkout can pass from one state to the other, because a
-session often lives longer than a transaction.
+Every session and connection gets a `Checkout`. Outside a transaction, it forwards everything to a pooled connection of
+its own. Inside one, it borrows the connection of the transaction's branch. A checkout can pass from one state to the
+other, because a session often lives longer than a transaction.
 
-Invariant: a checkout uses a branch's connection only under its lock, and only while the transaction is open. So once the commit
-protocol has acquired that lock, it has the connection to itself.
+Invariant: a checkout uses a branch's connection only under its lock, and only while the transaction is open. So once
+the commit protocol has acquired that lock, it has the connection to itself.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ ANOTHER_TRANSACTION: Final = (
     "propagation='requires_new'"
 )
 _LOST: Final = (
-    "this session had uncommitted changes, locks or settings, which ended with the distributed transaction. Roll it back or "
-    "close it before you use it again"
+    "this session had uncommitted changes, locks or settings, which ended with the distributed transaction. Roll it "
+    "back or close it before you use it again"
 )
 _DRIVER_ACCESS: Final = Statement(Effect.READS | Effect.UNOBSERVED)
 _OPAQUE_CURSOR_METHODS: Final = ("callproc", "copy", "copy_expert", "copy_from", "copy_to", "stream")
@@ -55,9 +55,7 @@ class RegisteredEngine:
         self.engine = engine
         self.find_transaction = finder.innermost
         self._resources: dict[TransactionFinder, _Resource] = {}
-        vars(engine.dialect)["_coordlib"] = (
-            self  # the copies that `execution_options()` makes share the dialect
-        )
+        vars(engine.dialect)["_coordlib"] = self  # the copies that `execution_options()` makes share the dialect
         internals.intercept_options(engine.dialect, _set_options)
         internals.intercept_connecting(engine)
         self._wrap_pool(engine)
@@ -80,9 +78,7 @@ class RegisteredEngine:
 
     def _refuse_twophase(self, *_: object) -> None:
         if (transaction := self.find_transaction()) is not None:
-            raise transaction.refuse(
-                "a session with twophase=True would commit independently: remove that option"
-            )
+            raise transaction.refuse("a session with twophase=True would commit independently: remove that option")
 
 
 def _set_options(connection: Connection, options: dict[str, Any]) -> bool:
@@ -216,7 +212,9 @@ class Checkout:
         return not self.is_shared and not self._lost and self._registered.find_transaction() is None
 
     def observe(self, sql: str, parameters: object) -> None:
-        """Record a statement that runs outside a transaction, because it decides whether the checkout can join one later."""
+        """
+        Record a statement that runs outside a transaction, because it decides whether the checkout can join one later.
+        """
         self._borrower.note(describe(sql, parameters).effects)
 
     @contextmanager
@@ -250,9 +248,7 @@ class Checkout:
     def check_cursor(self, opened_by: object) -> None:
         self._current_membership()
         if opened_by not in (None, self._borrower):
-            raise UsageError(
-                "this cursor or result belongs to a transaction that has ended: run the statement again"
-            )
+            raise UsageError("this cursor or result belongs to a transaction that has ended: run the statement again")
 
     def _check_outside(self, effects: Effect) -> None:
         """Allow only reads if the caller is in a transaction that this checkout could not join."""
@@ -274,8 +270,8 @@ class Checkout:
                 return self._pooled()
         if self._membership is None or not self._membership.shared.is_held_by(self._borrower):
             raise UsageError(
-                "inside a transaction, run a statement through SQLAlchemy before you use the driver's connection, so that "
-                "the database transaction has begun"
+                "inside a transaction, run a statement through SQLAlchemy before you use the driver's connection, so "
+                "that the database transaction has begun"
             )
         self._borrower.note(_DRIVER_ACCESS.effects)
         return self._pooled()
@@ -377,12 +373,11 @@ class _Cursor:
     """
     A DB-API cursor whose statements pass through `Checkout.running`.
 
-    The driver's cursor is opened on first use, because SQLAlchemy would turn an earlier refusal into a `StatementError`.
+    The driver's cursor is opened on first use, because SQLAlchemy would turn an earlier refusal into a
+    `StatementError`.
     """
 
-    def __init__(
-        self, checkout: Checkout, open_cursor: Callable[[], tuple[object, Any]], effects: Effect
-    ) -> None:
+    def __init__(self, checkout: Checkout, open_cursor: Callable[[], tuple[object, Any]], effects: Effect) -> None:
         self._checkout = checkout
         self._open_cursor = open_cursor
         self._effects = effects

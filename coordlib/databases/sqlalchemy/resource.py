@@ -1,9 +1,9 @@
 """
 SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and MariaDB (PyMySQL).
 
-The adapter attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a transaction,
-all sessions share one connection, on which a branch of the PostgreSQL or MariaDB adapter is open. Their `commit()` only moves a
-savepoint forward, and the commit protocol decides the fate of everything before that savepoint.
+The adapter attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
+transaction, all sessions share one connection, on which a branch of the PostgreSQL or MariaDB adapter is open. Their
+`commit()` only moves a savepoint forward, and the commit protocol decides the fate of everything before that savepoint.
 
 This module has the resources and their branches. From the top down, the other layers are:
 
@@ -12,8 +12,8 @@ This module has the resources and their branches. From the top down, the other l
 * `sharing`, which decides whose turn it is on the shared connection;
 * `savepoints`, which has the SQL for each database, and `statements`, which classifies the application's SQL.
 
-An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in the same
-way on the connections of `bridges`.
+An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in
+the same way on the connections of `bridges`.
 """
 
 from __future__ import annotations
@@ -85,9 +85,7 @@ class _EngineResource(ResourceBase):
                 f"{name!r} does not take {', '.join(others)}: it uses the engine's connections, so configure the engine"
             )
         if type(connect_timeout) is not int or connect_timeout < 1:
-            raise ConfigError(
-                f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}"
-            )
+            raise ConfigError(f"connect_timeout must be a whole number of seconds, at least 1; got {connect_timeout!r}")
         self.sync_engine = engine
         self.early_listeners = early_listeners
         self._connect_timeout = connect_timeout
@@ -117,9 +115,7 @@ class _EngineResource(ResourceBase):
     def attach(self, finder: TransactionFinder) -> None:
         """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
         self.listeners = listen_to_sessions(finder.innermost)
-        (RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)).add(
-            finder, self
-        )
+        (RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)).add(finder, self)
 
     def open(self, cluster: bytes) -> None:
         super().open(cluster)
@@ -141,7 +137,9 @@ class _EngineResource(ResourceBase):
             self._adapter.close()
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Return True if `error`, or the driver's error that it wraps, is a conflict after which a retry may succeed."""
+        """
+        Return True if `error`, or the driver's error that it wraps, is a conflict after which a retry may succeed.
+        """
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
     def prepared(self) -> list[PreparedBranch]:
@@ -155,8 +153,8 @@ class _EngineResource(ResourceBase):
     def check_driver(self) -> None:
         if self._adapter is None:
             raise ConfigError(
-                f"the engine of {self.name!r} uses {self._driver}, so it works only outside transactions. Two-phase commit "
-                f"needs one of {', '.join(self._DRIVERS)}"
+                f"the engine of {self.name!r} uses {self._driver}, so it works only outside transactions. Two-phase "
+                f"commit needs one of {', '.join(self._DRIVERS)}"
             )
 
     def enlist(self, *arguments: object) -> NoReturn:
@@ -198,8 +196,8 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
     """
     A resource that makes every session and connection of a SQLAlchemy engine take part in the current transaction.
 
-    Inside a transaction, `commit()` is provisional: the rows become visible when the transaction commits, and are undone if it
-    aborts. Outside a transaction, the engine works as before::
+    Inside a transaction, `commit()` is provisional: the rows become visible when the transaction commits, and are
+    undone if it aborts. Outside a transaction, the engine works as before::
 
         cluster.resource(SQLAlchemy("orders", engine))
         with cluster.transaction(), Session(engine) as session:
@@ -212,10 +210,12 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         name: The name of the resource, which must be the same in every process that uses this database.
         engine: An engine for PostgreSQL with psycopg or psycopg2, or for MariaDB with PyMySQL. Any other engine raises
             `ConfigError` when it is used inside a transaction.
-        early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should pass
-            their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises `UsageError`.
-        connect_timeout: The number of seconds that the engine may take to connect inside a transaction, unless its URL or
-            `connect_args` set a timeout. It also limits `pool_pre_ping` and a `creator`, which then runs on another thread.
+        early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
+            pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
+            `UsageError`.
+        connect_timeout: The number of seconds that the engine may take to connect inside a transaction, unless its URL
+            or `connect_args` set a timeout. It also limits `pool_pre_ping` and a `creator`, which then runs on another
+            thread.
         options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
 
     Raises:
@@ -236,7 +236,8 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
     ) -> None:
         if not isinstance(engine, Engine):
             raise FlavourError(
-                f"resource {name!r} takes an Engine, got {type(engine).__name__}; for an AsyncEngine use AsyncSQLAlchemy"
+                f"resource {name!r} takes an Engine, got {type(engine).__name__}; "
+                "for an AsyncEngine use AsyncSQLAlchemy"
             )
         self.engine = engine
         super().__init__(name, engine, connect_timeout, early_listeners, options)
@@ -322,9 +323,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
             f"{self.name!r} is asynchronous: use it in `async with cluster.transaction()` of an AsyncCluster"
         )
 
-    async def abegin(
-        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
-    ) -> AsyncSQLAlchemyBranch:
+    async def abegin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> AsyncSQLAlchemyBranch:
         """Begin a branch in the running event loop. See `SQLAlchemy.begin`."""
         branch = SQLAlchemyBranch(self, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
         return AsyncSQLAlchemyBranch(branch, remaining_s)
@@ -379,9 +378,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     @property
     def needs_flush(self) -> bool:
-        return (
-            self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
-        )
+        return self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
 
     def flush(self) -> None:
         if self._session.is_active:
@@ -421,12 +418,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             return
         name = self.resource.name
         failed = BranchFailed(f"the branch in {name!r} was rolled back: {cause}")
-        if (
-            sqlstate_of(cause) in _SAVEPOINT_IS_GONE
-        ):  # TransactionAborted would claim that nothing has happened
+        if sqlstate_of(cause) in _SAVEPOINT_IS_GONE:  # TransactionAborted would claim that nothing has happened
             failed.for_caller = HeuristicOutcome(
-                f"the transaction is aborted, but the application committed or rolled back on the driver's connection to "
-                f"{name!r}, and what it committed stays committed",
+                "the transaction is aborted, but the application committed or rolled back on the driver's connection "
+                f"to {name!r}, and what it committed stays committed",
                 gtid=self.gtid,
                 branches=[self.bqual.hex()],
             )

@@ -1,13 +1,13 @@
 """
 Provisional commits: the SQL that imitates COMMIT and ROLLBACK inside a branch.
 
-One savepoint separates the work that the application has committed from the work that it has not. A commit moves the savepoint
-forward, and a rollback returns to it. A real COMMIT in PostgreSQL also checks deferred constraints and ends local settings, so
-a provisional commit does the same.
+One savepoint separates the work that the application has committed from the work that it has not. A commit moves the
+savepoint forward, and a rollback returns to it. A real COMMIT in PostgreSQL also checks deferred constraints and ends
+local settings, so a provisional commit does the same.
 
-Invariant: a statement runs with the search path and the role that it would have had after real commits, or it is refused.
-Settings that appear in the text of a statement are restored. If a stored function changes one of those two, the server does not
-reveal whether the change is local, so no statement may follow the next commit.
+Invariant: a statement runs with the search path and the role that it would have had after real commits, or it is
+refused. Settings that appear in the text of a statement are restored. If a stored function changes one of those two,
+the server does not reveal whether the change is local, so no statement may follow the next commit.
 """
 
 from __future__ import annotations
@@ -26,9 +26,7 @@ _SET: Final = "SAVEPOINT coordlib"
 _MOVE: Final = f"RELEASE SAVEPOINT coordlib; {_SET}"
 _UNDO: Final = "ROLLBACK TO SAVEPOINT coordlib"
 # Only a rollback can restore the mode of each constraint.
-_CHECK_CONSTRAINTS: Final = (
-    "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
-)
+_CHECK_CONSTRAINTS: Final = "SAVEPOINT coordlib_check; SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK TO coordlib_check"
 _IDENTITY: Final = "concat_ws('/', current_setting('search_path'), current_user, session_user)"
 # Drivers return only the rows of a message's last statement, so an earlier result has to be kept on the server.
 _STORE_IDENTITY: Final = f"SELECT set_config('coordlib.identity', {_IDENTITY}, true)"
@@ -39,22 +37,18 @@ _HAS_NEW_WRITES: Final = (
     "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
     "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
 )
-_EARLIER_WORK: Final = (
-    "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation')"
-)
+_EARLIER_WORK: Final = "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation')"
 _IS_CUSTOMIZED: Final = (
-    "SELECT (setting <> reset_val OR current_user <> session_user)::text "
-    "FROM pg_settings WHERE name = 'search_path'"
+    "SELECT (setting <> reset_val OR current_user <> session_user)::text FROM pg_settings WHERE name = 'search_path'"
 )
-_HAS_DEFERRED_TRIGGERS: Final = (
-    "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
-)
+_HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 
 _LOCKS: Final = Effect.LOCKS | Effect.ADVISORY_LOCK
 _NEEDS_PLAIN_BEGIN: Final = Effect.UNDOES | Effect.SETS_TRANSACTION | Effect.LOCKS_TABLE  # see `before`
 
 _UNKNOWN_SETTINGS: Final = (
-    "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), because they "
+    "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
+    "because they "
     "were changed by a stored function, under a computed name, or before the transaction began. Change them inside the "
     "transaction, with SET, SET LOCAL or set_config()"
 )
@@ -65,7 +59,8 @@ class Savepoint(Protocol):
     The moving savepoint on one DB-API connection. Its methods raise the driver's errors.
 
     Attributes:
-        EXCLUSIVE: The effects, in addition to the usual ones, that make it unsafe for another session to use the connection.
+        EXCLUSIVE: The effects, in addition to the usual ones, that make it unsafe for another session to use the
+            connection.
     """
 
     EXCLUSIVE: ClassVar[Effect]
@@ -83,7 +78,11 @@ class Savepoint(Protocol):
         """Prepare to take over a database transaction that has had these effects, none of which is a write."""
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
-        """Begin the adapter's branch on the connection, and return it. The next call of `before` must be for `first`."""
+        """
+        Begin the adapter's branch on the connection, and return it.
+
+        The next call of `before` must be for `first`.
+        """
 
     def before(self, statement: Statement) -> None:
         """Prepare for one of the application's statements. Raise `UsageError` if its settings could be wrong."""
@@ -98,14 +97,22 @@ class Savepoint(Protocol):
         """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
 
     def before_vote(self) -> None:
-        """Raise `UsageError` if the real commit could have other effects than the provisional commits should have had."""
+        """
+        Raise `UsageError` if the real commit could have other effects than the provisional commits should have had.
+        """
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
-        """Return True if the connection has the settings that the application expects, now that the branch has ended."""
+        """
+        Return True if the connection has the settings that the application expects, now that the branch has ended.
+        """
 
 
 class PostgreSQLSavepoint:
-    """The `Savepoint` of a PostgreSQL connection. It is set in the same message as BEGIN, and moved in a single message."""
+    """
+    The `Savepoint` of a PostgreSQL connection.
+
+    It is set in the same message as BEGIN, and moved in a single message.
+    """
 
     EXCLUSIVE: ClassVar[Effect] = Effect.NONE
 
@@ -155,7 +162,9 @@ class PostgreSQLSavepoint:
         return self._branch
 
     def _preamble(self, statement: Statement) -> str:
-        """Return the SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
+        """
+        Return the SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`.
+        """
         values = [f"quote_nullable(current_setting('{name}', true))" for name, _ in statement.settings]
         query = f"SELECT {', '.join([_IDENTITY, *values])}"
         return query if self._is_set else f"{_SET}; {query}"
@@ -176,9 +185,7 @@ class PostgreSQLSavepoint:
             return
         if self._identity and not statement.settings:
             return
-        identity, *values = (
-            self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
-        )
+        identity, *values = self._prefetched.pop() if self._prefetched else self._run(self._preamble(statement))
         self._is_set = True
         self._changes.is_uncertain |= self._identity not in ("", identity)
         self._changes.note(statement, values)
@@ -193,9 +200,7 @@ class PostgreSQLSavepoint:
             return
         changes = self._changes
         committed = self._committed | effects
-        has_switched = self._has_switched_tenant or (
-            bool(committed & Effect.CHANGES) and changes.may_select_tenant
-        )
+        has_switched = self._has_switched_tenant or (bool(committed & Effect.CHANGES) and changes.may_select_tenant)
         restorations = ", ".join(changes.restorations())
         identity, has_triggers = self._run(
             _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
@@ -203,7 +208,8 @@ class PostgreSQLSavepoint:
             # evaluated from left to right, so the stored identity is the one from before.
             f"{_STORE_IDENTITY}, {restorations}" if restorations else "",
             _MOVE,
-            f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, {_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
+            f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, "
+            f"{_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
         )
         self._has_unknown_settings |= changes.is_uncertain or self._identity not in ("", identity)
         self._committed, self._has_switched_tenant = committed, has_switched
@@ -227,8 +233,8 @@ class PostgreSQLSavepoint:
             self._branch.defer(_UNDO)
         if self._has_unsafe_triggers:
             raise UsageError(
-                "the database has deferred constraint triggers, which would run without the search path, role or variables "
-                "that the session had when it committed. Make those triggers immediate"
+                "the database has deferred constraint triggers, which would run without the search path, role or "
+                "variables that the session had when it committed. Make those triggers immediate"
             )
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
@@ -251,18 +257,14 @@ class _SettingChanges:
 
     def __init__(self) -> None:
         self.is_uncertain = False
-        self._earlier_values: dict[
-            str, str
-        ] = {}  # as SQL literals, for the settings that end with the transaction
+        self._earlier_values: dict[str, str] = {}  # as SQL literals, for the settings that end with the transaction
         self._local_names: set[str] = set()
         self._session_names: set[str] = set()
 
     @property
     def may_select_tenant(self) -> bool:
         """Whether the search path, the role or one of the application's own variables has been changed."""
-        return any(
-            name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names
-        )
+        return any(name in _IDENTITY_SETTINGS or "." in name for name in self._local_names | self._session_names)
 
     def note(self, statement: Statement, current_values: list[str]) -> None:
         for (name, is_local), value in zip(statement.settings, current_values, strict=True):
@@ -279,21 +281,19 @@ class _SettingChanges:
 
     def restorations(self) -> list[str]:
         """Return the function calls that end the local settings."""
-        return [
-            f"set_config('{name}', {value}, true)" for name, value in reversed(self._earlier_values.items())
-        ]
+        return [f"set_config('{name}', {value}, true)" for name, value in reversed(self._earlier_values.items())]
 
 
 class MariaDBSavepoint:
     """
     The `Savepoint` of a MariaDB connection.
 
-    MariaDB has neither deferred constraints nor local settings. It cannot tell cheaply what has been written since a savepoint,
-    so every statement that may have written counts as a write.
+    MariaDB has neither deferred constraints nor local settings. It cannot tell cheaply what has been written since a
+    savepoint, so every statement that may have written counts as a write.
 
-    At its default level, REPEATABLE READ, a real commit also ends the snapshot. A rollback to the first savepoint does too,
-    so that serves as the commit until the branch has something to keep. After that, the snapshot stays. A session that takes a
-    lock before its first read expects to see the previous holder's rows, so that read is refused.
+    At its default level, REPEATABLE READ, a real commit also ends the snapshot. A rollback to the first savepoint does
+    too, so that serves as the commit until the branch has something to keep. After that, the snapshot stays. A session
+    that takes a lock before its first read expects to see the previous holder's rows, so that read is refused.
     """
 
     EXCLUSIVE: ClassVar[Effect] = Effect.STREAMS  # the next statement would discard the rest of the rows
@@ -338,7 +338,8 @@ class MariaDBSavepoint:
             self._first_access = self._first_access or Effect.READS
             if self._first_access == _LOCKS and self._has_moved and self._branch.has_snapshot():
                 raise UsageError(
-                    "this read could miss the rows of the lock's previous holder, because commit() does not end the snapshot "
+                    "this read could miss the rows of the lock's previous holder, "
+                    "because commit() does not end the snapshot "
                     'inside a distributed transaction. Give the engine isolation_level="READ COMMITTED"'
                 )
 

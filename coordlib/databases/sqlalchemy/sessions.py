@@ -1,11 +1,12 @@
 """
 The parts of a SQLAlchemy session that its connection does not show: pending objects, loaded objects and listeners.
 
-Invariant: objects that were added or changed inside a transaction are not saved by a commit outside it. If they are still
-pending at its end, the transaction aborts, and an abort rolls back the sessions that were used.
+Invariant: objects that were added or changed inside a transaction are not saved by a commit outside it. If they are
+still pending at its end, the transaction aborts, and an abort rolls back the sessions that were used.
 
-A session takes a provisional commit for a real one, so its objects can describe rows that will never exist. An abort therefore
-also undoes what each flush did to those objects. A callee learns the outcome too late for that, so it expires them instead.
+A session takes a provisional commit for a real one, so its objects can describe rows that will never exist. An abort
+therefore also undoes what each flush did to those objects. A callee learns the outcome too late for that, so it expires
+them instead.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from sqlalchemy.orm.attributes import instance_state
 __all__ = ["EnlistedSession", "SessionListeners", "listen_to_sessions"]
 
 _EARLY_LISTENERS: Final = (
-    "this session has after_commit listeners ({}), which would run before the distributed transaction has committed, and "
+    "this session has after_commit listeners ({}), which would run before the distributed transaction has committed, "
+    "and "
     "even if it aborts. Make those with outside effects call cluster.on_commit(), and then register the engine with "
     "early_listeners=True"
 )
@@ -60,9 +62,7 @@ class _UsedSessions:
     def __init__(self, transaction: CurrentTransaction) -> None:
         self.transaction = transaction
         self._engines: WeakKeyDictionary[Session, set[RegisteredEngine]] = WeakKeyDictionary()
-        self._undo: WeakKeyDictionary[InstanceState[Any], Callable[[InstanceState[Any]], None]] = (
-            WeakKeyDictionary()
-        )
+        self._undo: WeakKeyDictionary[InstanceState[Any], Callable[[InstanceState[Any]], None]] = WeakKeyDictionary()
 
     @classmethod
     def of(cls, transaction: CurrentTransaction) -> _UsedSessions:
@@ -76,7 +76,11 @@ class _UsedSessions:
         return any(map(_engines_of_changes, list(self._engines)))
 
     def note_flush(self, session: Session) -> None:
-        """Record the objects that `session` has just written. Only the first write of each one matters for `undo_flushes`."""
+        """
+        Record the objects that `session` has just written.
+
+        Only the first write of each one matters for `undo_flushes`.
+        """
         reference = (lambda: None) if isinstance(session, EnlistedSession) else ref(session)
         undo_insert = partial(internals.undo_insert, has_its_values=not session.expire_on_commit)
         engine_of = cache(partial(_engine_of, session))
@@ -175,9 +179,7 @@ class SessionListeners:
         if current is None or not current.is_open or current == user:
             return user
         if user is not None and (
-            isinstance(session, EnlistedSession)
-            or _connected_engines(session)
-            or _engines_of_changes(session)
+            isinstance(session, EnlistedSession) or _connected_engines(session) or _engines_of_changes(session)
         ):
             raise current.refuse(ANOTHER_TRANSACTION)
         self.assign(session, current)
@@ -229,11 +231,10 @@ class SessionListeners:
         elif transaction is not None:
             if RegisteredEngine.of(connection) is not None:
                 raise transaction.refuse(
-                    "this connection was opened before its engine was registered, so it would commit independently: close it"
+                    "this connection was opened before its engine was registered, so it would commit independently: "
+                    "close it"
                 )
-            if statement := LockStatement.parse(
-                sql
-            ):  # libraries for advisory locks often have an engine of their own
+            if statement := LockStatement.parse(sql):  # libraries for advisory locks often have an engine of their own
                 transaction.before_lock_statement(statement, connection)
 
 

@@ -1,9 +1,9 @@
 """
 The rules by which SQLAlchemy's sessions take turns on the single connection of a branch.
 
-Invariant: everything after the savepoint belongs to one borrower, the *holder*. So a commit or a rollback affects only that
-borrower's work, as it would on a connection of its own. Another borrower can take over only while the holder has nothing that
-it could see or disturb, such as uncommitted rows or settings.
+Invariant: everything after the savepoint belongs to one borrower, the *holder*. So a commit or a rollback affects only
+that borrower's work, as it would on a connection of its own. Another borrower can take over only while the holder has
+nothing that it could see or disturb, such as uncommitted rows or settings.
 
 A refusal also prevents the commit, because an application that catches it would otherwise commit only part of its work.
 """
@@ -40,8 +40,10 @@ _SERIALIZATION_FAILURE: Final = "40001"
 _IN_FAILED_TRANSACTION: Final = "25P02"
 
 _OVERLAP: Final = (
-    "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. Commit or close "
-    "the first session before you use the second, or use a transaction with propagation='requires_new' for independent work"
+    "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. "
+    "Commit or close "
+    "the first session before you use the second, "
+    "or use a transaction with propagation='requires_new' for independent work"
 )
 
 
@@ -70,20 +72,21 @@ class Borrower:
 
 
 class _FreshConnections:
-    """The checks for a `NullPool`, where each session expects a new connection and not one that another session has used."""
+    """
+    The checks for a `NullPool`, where each session expects a new connection and not one that another session has used.
+    """
 
     def __init__(self) -> None:
         self._tenant: object = None
-        self._setters: dict[
-            str, Borrower
-        ] = {}  # the borrower that last changed each setting of the connection
+        self._setters: dict[str, Borrower] = {}  # the borrower that last changed each setting of the connection
 
     def check_tenant(self, savepoint: Savepoint) -> None:
         """Check that a newly opened connection leads to the same place as the first one."""
         tenant = savepoint.read_tenant()
         if self._tenant not in (None, tenant):
             raise UsageError(
-                "the sessions of a transaction share one connection, but this engine has opened one with another database, "
+                "the sessions of a transaction share one connection, "
+                "but this engine has opened one with another database, "
                 "search path or role. Register an engine for each of them, or select the tenant in a checkout listener"
             )
         self._tenant = tenant
@@ -174,7 +177,11 @@ class SharedConnection:
     # -- joining
 
     def admit(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> bool:
-        """Let `borrower` use the connection. Return True if the pool's listeners still have to set it up for that borrower."""
+        """
+        Let `borrower` use the connection.
+
+        Return True if the pool's listeners still have to set it up for that borrower.
+        """
         is_first = self.pooled is None
         with self._failing_on_error():
             if self._fresh is not None and internals.has_custom_connections(self._engine):
@@ -208,8 +215,8 @@ class SharedConnection:
         effects = savepoint.inspect(effects) & ~Effect.UNOBSERVED
         if effects & (Effect.WRITES | Effect.SAVEPOINT):
             raise UsageError(
-                "this session has uncommitted changes, row locks or a savepoint from before the transaction began. Commit or "
-                "roll back first, or move that work into the transaction"
+                "this session has uncommitted changes, row locks or a savepoint from before the transaction began. "
+                "Commit or roll back first, or move that work into the transaction"
             )
         borrower.history |= effects
         if self.pooled is None:
@@ -238,8 +245,8 @@ class SharedConnection:
         with self._failing_on_error():
             if statement.effects & Effect.ENDS_TRANSACTION:
                 raise UsageError(
-                    "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its distributed "
-                    "transaction. Call the session's commit() or rollback() instead"
+                    "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its "
+                    "distributed transaction. Call the session's commit() or rollback() instead"
                 )
             others = self._others(borrower)
             if (others and statement.effects & Effect.SETS_SESSION) or any(
@@ -282,9 +289,7 @@ class SharedConnection:
             self._discard_leftovers(holder)
         elif holder is not None and holder is not borrower:
             if self._error or holder.effects & (_EXCLUSIVE_UNTIL_COMMIT | self._savepoint.EXCLUSIVE):
-                raise UsageError(
-                    _OVERLAP.format("its own settings, a savepoint, a cursor or a failed statement")
-                )
+                raise UsageError(_OVERLAP.format("its own settings, a savepoint, a cursor or a failed statement"))
             if self._has_written(holder):
                 raise UsageError(_OVERLAP.format("uncommitted changes"))
             self._move_savepoint(holder)
@@ -307,12 +312,10 @@ class SharedConnection:
             for options in (wanted, self._options)
         )
         other_names = {*wanted, *self._options} - {"isolation_level"}
-        if needed > actual or any(
-            bool(wanted.get(name)) != bool(self._options.get(name)) for name in other_names
-        ):
+        if needed > actual or any(bool(wanted.get(name)) != bool(self._options.get(name)) for name in other_names):
             raise UsageError(
-                "the sessions of a transaction share one connection, whose isolation level and access mode cannot change "
-                "after the first statement. Set them on the engine, or on the session that is used first"
+                "the sessions of a transaction share one connection, whose isolation level and access mode cannot "
+                "change after the first statement. Set them on the engine, or on the session that is used first"
             )
 
     def _has_written(self, holder: Borrower) -> bool:
@@ -340,8 +343,8 @@ class SharedConnection:
                 raise
             if borrower.effects & Effect.CHANGES:  # a real COMMIT would discard them without an error
                 refusal = self.refuse(
-                    "a statement failed, and the session was committed anyway. To ignore an error, call rollback() or run "
-                    "the statement in begin_nested()"
+                    "a statement failed, and the session was committed anyway. To ignore an error, call rollback() or "
+                    "run the statement in begin_nested()"
                 )
                 raise refusal from cause
 
@@ -357,9 +360,7 @@ class SharedConnection:
         try:
             if not (self._is_keeping_lock and self._has_committed_changes):
                 # A read after a commit, such as `refresh()`, is usually the last statement.
-                can_wait = (
-                    self._has_committed_changes and borrower.effects == Effect.READS and not self._error
-                )
+                can_wait = self._has_committed_changes and borrower.effects == Effect.READS and not self._error
                 self._savepoint.rollback(is_urgent=not can_wait)
             elif self._error or borrower.effects & Effect.SETS_SESSION or self._has_written(borrower):
                 self.refuse(RELEASED_EARLY)
@@ -396,9 +397,7 @@ class SharedConnection:
         pooled, self.pooled = self.pooled, None
         if pooled is None or not pooled.is_valid:
             return
-        owners = [
-            each for each in self._others(None) if each is self._lender or each.history & _TIED_TO_CONNECTION
-        ]
+        owners = [each for each in self._others(None) if each is self._lender or each.history & _TIED_TO_CONNECTION]
         # After a failure, statements that should have reset a setting or released a lock may have been refused.
         if not is_usable or self.failure or not self._savepoint.is_reusable(is_rolled_back=is_rolled_back):
             pooled.invalidate()

@@ -1,8 +1,8 @@
 """
 What the text of an SQL statement reveals about its effects on a connection.
 
-This is not a parser, and it errs on the side of caution: a statement counts as a plain read only if it is a query that calls
-nothing but well-known functions.
+This is not a parser, and it errs on the side of caution: a statement counts as a plain read only if it is a query that
+calls nothing but well-known functions.
 """
 
 from __future__ import annotations
@@ -180,7 +180,9 @@ def _argument_spans(text: str, start: int) -> Iterator[tuple[int, int]]:
 
 
 def _value_of(text: str, start: int, end: int, parameters: Any) -> str:
-    """Return the value of the constant or placeholder `text[start:end]` in lower case, or "" for any other expression."""
+    """
+    Return the value of the constant or placeholder `text[start:end]` in lower case, or "" for any other expression.
+    """
     found = _ARGUMENT.fullmatch(text, start, end)
     if found is None:
         return ""
@@ -189,6 +191,4 @@ def _value_of(text: str, start: int, end: int, parameters: Any) -> str:
     if isinstance(parameters, Mapping):
         return str(parameters.get(found["key"], "")).lower()
     index = int(found["number"]) - 1 if found["number"] else text.count("%s", 0, start)
-    return (
-        str(parameters[index]).lower() if isinstance(parameters, Sequence) and index < len(parameters) else ""
-    )
+    return str(parameters[index]).lower() if isinstance(parameters, Sequence) and index < len(parameters) else ""

@@ -117,9 +117,7 @@ class Copies:
         self._now = now
         try:
             if len(self._waiting) >= self._pending_max:
-                raise Overloaded(
-                    f"{self._pending_max} reads of this process are waiting already; back off and retry"
-                )
+                raise Overloaded(f"{self._pending_max} reads of this process are waiting already; back off and retry")
             name = commands.decode_query(request.body, self._machine.limits)[1][0]
             maps_max = self._machine.limits.maps_max
             if name not in self.maps.wanted and len(self.maps.wanted) >= maps_max:
@@ -161,7 +159,9 @@ class Copies:
         return {"maps": len(self._shown), "size_bytes": size_bytes, "reloads": self.reloads}
 
     def fail_all(self, error: CoordError) -> None:
-        """Fail all waiting queries with `error` when the node stops, and mark the copy as unreadable for other threads."""
+        """
+        Fail all waiting queries with `error` when the node stops, and mark the copy as unreadable for other threads.
+        """
         self.maps.context.is_readable = False
         for _, request in self._waiting:
             request.error = error

@@ -155,7 +155,11 @@ class ClientKernel:
 
     @property
     def has_usable_leader(self) -> bool:
-        """True if a leader is answering this client. A client without a session only needs a connection to any member."""
+        """
+        True if a leader is answering this client.
+
+        A client without a session only needs a connection to any member.
+        """
         return self.session.view.state is SessionState.CONNECTED if self._wants_session else bool(self._up)
 
     def open_session(self, now: int) -> None:
@@ -234,10 +238,7 @@ class ClientKernel:
             if name in self.mismatches and not isinstance(message, LeaderInfo | StatusReply | LogLine):
                 continue  # The request was sent before the member's LeaderInfo, which always arrives first.
             if isinstance(message, Replies):
-                if message.replies and message.replies[0].status in (
-                    ReplyStatus.BUSY,
-                    ReplyStatus.WANTS_RECEIPT,
-                ):
+                if message.replies and message.replies[0].status in (ReplyStatus.BUSY, ReplyStatus.WANTS_RECEIPT):
                     self._take_load_notice(name, message.replies[0], now)
                     continue
                 if name == self.session.leader:
@@ -360,8 +361,8 @@ class ClientKernel:
             return False
         if is_other and not replaces(own, cluster_uuid):
             text = (
-                f"member {name!r} belongs to another cluster of the same name, and no member of the former one answers. "
-                "This client uses it now. Data and fencing tokens may have gone back: check the data_dir "
+                f"member {name!r} belongs to another cluster of the same name, and no member of the former one "
+                "answers. This client uses it now. Data and fencing tokens may have gone back: check the data_dir "
                 "of the members, and restart this process"
             )
             self.out.log(logging.ERROR, "cluster.differs", text, peer=name)
@@ -369,20 +370,21 @@ class ClientKernel:
         self._cluster_of[name] = cluster_uuid
         if cluster_uuid and not replaces(self.cluster_uuid, cluster_uuid):
             self.cluster_uuid = cluster_uuid
-        outdated = [
-            other for other, theirs in self._cluster_of.items() if replaces(self.cluster_uuid, theirs)
-        ]
+        outdated = [other for other, theirs in self._cluster_of.items() if replaces(self.cluster_uuid, theirs)]
         for other in outdated:
             self.mismatches[other] = (
-                f"member {other!r} has the data from before a restore or a repair: give it an empty directory, and add it"
+                f"member {other!r} has the data from before a restore or a repair: give it an empty directory, "
+                "and add it"
             )
             self.peer_down(other)
         return name not in outdated
 
-    def ask_status(
-        self, name: str, answer: Callable[[str, dict[str, Any]], None], checks_events: bool = False
-    ) -> None:
-        """Request the status of a connected member (see `StatusQuery`). `answer` is called with it in the node thread."""
+    def ask_status(self, name: str, answer: Callable[[str, dict[str, Any]], None], checks_events: bool = False) -> None:
+        """
+        Request the status of a connected member (see `StatusQuery`).
+
+        `answer` is called with it in the node thread.
+        """
         self._status_id += 1
         self._status_calls[self._status_id] = answer
         self._status_calls.pop(self._status_id - STATUS_CALLS_MAX, None)
@@ -432,9 +434,7 @@ class ClientKernel:
             return False
         request = self._close_request
         is_answered = request is None or request.reply is not None or request.error is not None
-        is_leaderless = (
-            self._is_leaderless or not self._up
-        ) and now >= self._closing_since + LEADERLESS_CLOSE_MS
+        is_leaderless = (self._is_leaderless or not self._up) and now >= self._closing_since + LEADERLESS_CLOSE_MS
         if (is_answered and self.gossip.is_delivered) or is_leaderless or now >= self._close_deadline:
             if not self.gossip.is_delivered:
                 text = (

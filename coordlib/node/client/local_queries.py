@@ -21,7 +21,9 @@ from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, Loc
 __all__ = ["POLL_MS_MIN", "LocalClient"]
 
 SILENCE_MS: Final = 3 * WAIT_MS
-"""How long to wait for an answer before assuming that the member is stalled or has lost the query, and asking another."""
+"""
+How long to wait for an answer before assuming that the member is stalled or has lost the query, and asking another.
+"""
 
 POLL_MS_MIN: Final = 2 * SILENCE_MS
 """The minimum timeout of a long poll, which leaves time to give up on one member and get an answer from the next."""
@@ -80,15 +82,11 @@ class LocalClient:
                 self._end(asked, request, b"", None)
             return
         if len(request.body) > BODY_SIZE_BYTES_MAX:
-            request.error = too_large(
-                "the query", "entry_size_bytes_max", BODY_SIZE_BYTES_MAX, len(request.body)
-            )
+            request.error = too_large("the query", "entry_size_bytes_max", BODY_SIZE_BYTES_MAX, len(request.body))
             self._out.completed.append(request)
             return
         if self.pending_count >= self._pending_max:
-            text = (
-                f"{self._pending_max} local queries of this process are waiting already; back off and retry"
-            )
+            text = f"{self._pending_max} local queries of this process are waiting already; back off and retry"
             request.error = Overloaded(text)
             self._out.completed.append(request)
             return
@@ -110,9 +108,7 @@ class LocalClient:
         if reply.body:
             is_success = commands.is_success(reply.body)
             for request in list(asked.requests):
-                self._end(
-                    asked, request, reply.body, None if is_success else commands.error_reply(reply.body)
-                )
+                self._end(asked, request, reply.body, None if is_success else commands.error_reply(reply.body))
         elif member == self.member and not self._switch_member(now):
             asked.late_ms = now + SILENCE_MS
             self.outgoing.append(asked.query)
@@ -128,12 +124,12 @@ class LocalClient:
     # -- choosing the member
 
     def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
-        """Reconsider which member receives the local queries, given the reachable `members` and the current `leader`."""
+        """
+        Reconsider which member receives the local queries, given the reachable `members` and the current `leader`.
+        """
         has_more = len(members) > len(self._members)
         chose_blindly = not self._leader and not preferred  # the leader was not known yet
-        is_preferred_new = preferred in members and (
-            preferred not in self._members or preferred != self._preferred
-        )
+        is_preferred_new = preferred in members and (preferred not in self._members or preferred != self._preferred)
         self._members, self._leader, self._preferred = list(members), leader, preferred
         if is_preferred_new:
             self.member = preferred
@@ -168,7 +164,9 @@ class LocalClient:
     # -- time
 
     def tick(self, now: int) -> None:
-        """Fail the requests whose deadline has passed, and switch to another member if the current one is not responding."""
+        """
+        Fail the requests whose deadline has passed, and switch to another member if the current one is not responding.
+        """
         is_silent = False
         self.timer.set(NEVER)
         for asked in list(self._asked.values()):

@@ -155,7 +155,9 @@ class Supervisor:
         """Log the reason why the member stopped or could not start."""
         outlook = "It is not started again" if is_final else "It is started again"
         if self.settled.is_set():
-            text = f"has stopped: {problem.rstrip('.')}. {outlook}. Applications use the other members, if there are any"
+            text = (
+                f"has stopped: {problem.rstrip('.')}. {outlook}. Applications use the other members, if there are any"
+            )
         else:
             text = f"could not start: {problem}"
         event = "member.final" if is_final else "member.failed"

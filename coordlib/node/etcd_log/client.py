@@ -58,16 +58,11 @@ CLOSE_SECONDS: Final = 2.0
 THREAD_NAME: Final = "coordlib-etcd-client"
 
 _NO_SPACE: Final = (
-    "etcd is full, and refuses all writes. Run `etcdctl compact`, `etcdctl defrag --cluster` and `etcdctl alarm disarm`. "
-    "Start etcd with --auto-compaction-retention"
+    "etcd is full, and refuses all writes. Run `etcdctl compact`, `etcdctl defrag --cluster` and "
+    "`etcdctl alarm disarm`. Start etcd with --auto-compaction-retention"
 )
 # etcd's errors can be told apart only by their text. Source: rpctypes/error.go.
-_LOG_IN_AGAIN: Final = (
-    "invalid auth token",
-    "user name is empty",
-    "auth store is old",
-    "revision in header is old",
-)
+_LOG_IN_AGAIN: Final = ("invalid auth token", "user name is empty", "auth store is old", "revision in header is old")
 _FINAL: Final = {
     "authentication failed": "etcd refuses the user or the password: correct them in `log`",
     "user name is empty": "etcd requires a user: write user:password@ before the servers in `log`",
@@ -134,9 +129,7 @@ class _Identity:
 
     def check(self, server: str, cluster_id: int) -> None:
         self._ids[server] = cluster_id
-        if self.cluster_id not in (0, cluster_id) and 2 * list(self._ids.values()).count(cluster_id) <= len(
-            self._ids
-        ):
+        if self.cluster_id not in (0, cluster_id) and 2 * list(self._ids.values()).count(cluster_id) <= len(self._ids):
             raise _WrongSetting("it belongs to another etcd cluster than the other servers: correct `log`")
         self.cluster_id = cluster_id
 
@@ -197,11 +190,7 @@ class _Server:
         # With "hasleader", a server that is cut off from the others fails its requests and watches.
         metadata = {"hasleader": "true", "token": self._token} if self._token else {"hasleader": "true"}
         return self._channel.request(
-            f"/etcdserverpb.{method}",
-            Cardinality.STREAM_STREAM,
-            type(message),
-            reply_class,
-            metadata=metadata,
+            f"/etcdserverpb.{method}", Cardinality.STREAM_STREAM, type(message), reply_class, metadata=metadata
         )
 
     async def call(self, method: str, message: Any, reply_class: Any, seconds: float) -> Any:
@@ -219,9 +208,7 @@ class _Server:
         try:
             return await ask()
         except GRPCError as error:
-            is_token_old = error.status is Status.UNAUTHENTICATED or any(
-                text in str(error) for text in _LOG_IN_AGAIN
-            )
+            is_token_old = error.status is Status.UNAUTHENTICATED or any(text in str(error) for text in _LOG_IN_AGAIN)
             if not self._address.user or not is_token_old:
                 raise
         if self._token == token:
@@ -241,9 +228,7 @@ class _Server:
             case GrantLease(ttl_seconds):
                 reply = await self.call("Lease/LeaseGrant", pb.Number(value=ttl_seconds), pb.Lease, seconds)
             case RenewLease(lease):
-                reply = await self.call(
-                    "Lease/LeaseKeepAlive", pb.Number(value=lease), pb.Lease, RENEW_SECONDS
-                )
+                reply = await self.call("Lease/LeaseKeepAlive", pb.Number(value=lease), pb.Lease, RENEW_SECONDS)
             case RevokeLease(lease):
                 try:
                     await self.call("Lease/LeaseRevoke", pb.Number(value=lease), pb.Lease, seconds)
@@ -255,9 +240,7 @@ class _Server:
 
     async def _watch(self, watch: WatchRange, tell: Callable[[EtcdReply], None]) -> Failed:
         prefix = self._address.prefix
-        message = pb.Watch(
-            new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision}
-        )
+        message = pb.Watch(new={"key": prefix + watch.key, "end": prefix + watch.end, "revision": watch.revision})
         async with self._open("Watch/Watch", message, pb.Changes) as stream:
             await stream.send_message(message)
             is_new = True
@@ -267,9 +250,7 @@ class _Server:
                     if is_new and changes.reason:
                         raise GRPCError(Status.UNAUTHENTICATED, changes.reason)
                     await stream.cancel()
-                    return Failed(
-                        f"{self.name}: {changes.reason or 'etcd has compacted what this member watches'}"
-                    )
+                    return Failed(f"{self.name}: {changes.reason or 'etcd has compacted what this member watches'}")
                 is_new = False
                 if changes.events:
                     tell(WatchReply(decode_items((event.item for event in changes.events), prefix)))
@@ -303,11 +284,7 @@ class _Server:
             text = str(error) or type(error).__name__
             if not self._identity.cluster_id and not isinstance(error, socket.gaierror):
                 has_tls = self._address.has_tls
-                text += (
-                    ". Does it use TLS, and accept cert_file?"
-                    if has_tls
-                    else ". If it uses TLS, write etcds://"
-                )
+                text += ". Does it use TLS, and accept cert_file?" if has_tls else ". If it uses TLS, write etcds://"
         if not isinstance(error, GRPCError):
             self.disconnect()
         self.status = {"problem": text}
@@ -362,7 +339,9 @@ class EtcdClient:
         return reply
 
     def run(self, steps: Generator[EtcdRequest, Any, T]) -> T:
-        """Run the generator `steps` to completion, sending each request that it yields to etcd, and return its result."""
+        """
+        Run the generator `steps` to completion, sending each request that it yields to etcd, and return its result.
+        """
         try:
             request = next(steps)
             while True:
@@ -383,7 +362,9 @@ class EtcdClient:
             asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
 
     def has_all_history(self) -> bool:
-        """Return True if etcd can still serve a read at its first revision, which means that it has never been compacted."""
+        """
+        Return True if etcd can still serve a read at its first revision, which means that it has never been compacted.
+        """
         first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
         call = self._order[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
         return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None
@@ -410,11 +391,7 @@ class EtcdClient:
             for server in self._servers:
                 if server.transport is not None and not server.transport.is_closing():
                     with suppress(OSError, AttributeError):  # the parent was in the middle of closing it
-                        os.dup2(
-                            nothing.fileno(),
-                            server.transport.get_extra_info("socket").fileno(),
-                            inheritable=False,
-                        )
+                        os.dup2(nothing.fileno(), server.transport.get_extra_info("socket").fileno(), inheritable=False)
 
     # -- the client's thread
 
@@ -494,9 +471,7 @@ class EtcdClient:
             return
         self._on_version(status.version)
         is_leader = status.leader == status.header.member_id
-        alarms = sorted(
-            {_NO_SPACE if "NOSPACE" in text else f"etcd reports: {text}" for text in status.errors}
-        )
+        alarms = sorted({_NO_SPACE if "NOSPACE" in text else f"etcd reports: {text}" for text in status.errors})
         server.status = {
             "version": status.version,
             "size_bytes": status.size_bytes,

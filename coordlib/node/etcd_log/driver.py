@@ -1,4 +1,8 @@
-"""The node thread of a member whose log is in etcd. It passes requests and replies between the kernel and the `client`."""
+"""
+The node thread of a member whose log is in etcd.
+
+It passes requests and replies between the kernel and the `client`.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,9 @@ _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
 class EtcdDriver(ServerDriver):
-    """Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings do not specify them."""
+    """
+    Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings do not specify them.
+    """
 
     def __init__(self, settings: MemberSettings, also_bind: str | None = None) -> None:
         gevent = sys.modules.get("gevent.monkey")
@@ -113,11 +119,7 @@ class EtcdDriver(ServerDriver):
 
     def _why_no_quorum(self) -> list[str]:
         assert isinstance(self._kernel, EtcdKernel) and self._links is not None
-        return [
-            f"no leader for the log {self._address}",
-            *self._kernel.log.problems(),
-            *self._links.problems.values(),
-        ]
+        return [f"no leader for the log {self._address}", *self._kernel.log.problems(), *self._links.problems.values()]
 
     def _resources(self) -> list[Any]:
         return [*super()._resources(), self._client]

@@ -5,7 +5,8 @@ Every member keeps the retained events in memory, and every snapshot contains th
 state and its events. Their size therefore has a limit.
 
 Version 0.1 would apply appends, but leave their events out of its snapshots. It stops instead, because the first append
-is preceded by a command that it does not know, and all later snapshots begin with a format number that it does not know.
+is preceded by a command that it does not know, and all later snapshots begin with a format number that it does not
+know.
 """
 
 from __future__ import annotations
@@ -31,9 +32,7 @@ LIMIT_NAME: Final = "etcd_events_limit"
 _WITH_EVENTS: Final = MAGIC + (0x0101).to_bytes(2)
 
 
-def snapshot_blocks(
-    machine: Machine, state: SnapshotSource, events: EventSource, size_bytes: int
-) -> Iterator[bytes]:
+def snapshot_blocks(machine: Machine, state: SnapshotSource, events: EventSource, size_bytes: int) -> Iterator[bytes]:
     """Return the blocks to store for the snapshot `state`, which `machine` has only just begun."""
     streams = machine.kind(Streams)
     first, end = streams.first, streams.next
@@ -52,7 +51,11 @@ def snapshot_blocks(
 
 
 class SnapshotLoader:
-    """Reads the blocks of `snapshot_blocks`. It passes the state to `sink`, and holds the events until `install_events`."""
+    """
+    Reads the blocks of `snapshot_blocks`.
+
+    It passes the state to `sink`, and holds the events until `install_events`.
+    """
 
     def __init__(self, sink: SnapshotSink) -> None:
         self._sink = sink

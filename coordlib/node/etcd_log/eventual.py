@@ -110,10 +110,7 @@ class StoredMaps:
             return False
         last, checkpoints = replica.log.last, gossip.horizon.checkpoints
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
-        is_added = (
-            self._written == (guard, archive.label, horizon_ms, checkpoints)
-            and archive.count < self._count_max
-        )
+        is_added = self._written == (guard, archive.label, horizon_ms, checkpoints) and archive.count < self._count_max
         blocks = self._blocks(self.saved, ()) if is_added else self._blocks(0, checkpoints)
         if not (yield from archive.write_gen(guard, blocks, [horizon_ms], is_added=is_added)):
             return False

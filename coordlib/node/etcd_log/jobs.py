@@ -1,4 +1,8 @@
-"""Runs a member's etcd operations concurrently, each with at most one request in flight. This module performs no I/O."""
+"""
+Runs a member's etcd operations concurrently, each with at most one request in flight.
+
+This module performs no I/O.
+"""
 
 from __future__ import annotations
 

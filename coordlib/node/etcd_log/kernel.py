@@ -90,14 +90,7 @@ class EtcdKernel(MemberKernel):
         machine.admit_events = self._admit_events
         peers = EtcdPeers(self.peers, self._keyring, self.out, self._met)
         self.log = self._consensus = EtcdLog(
-            self._settings,
-            self._keyring,
-            peers,
-            self.gossip,
-            self.out,
-            machine,
-            self._memory_events,
-            self._now,
+            self._settings, self._keyring, peers, self.gossip, self.out, machine, self._memory_events, self._now
         )
         self.group = self._make_group(self.log, machine)
         self._quota = EventQuota(self.group, self._memory_events, self._tuning.etcd_events_limit)
@@ -110,13 +103,11 @@ class EtcdKernel(MemberKernel):
 
     def _check_command(self, command: bytes) -> None:
         number = cbor.read(command)[0]  # or a guard
-        declared = (
-            COMMANDS[number] if type(number) is int else decode_command(command, self.group.machine.limits)[0]
-        )
+        declared = COMMANDS[number] if type(number) is int else decode_command(command, self.group.machine.limits)[0]
         if declared.kind is MemberRegistry:
             raise UsageError(
-                "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. Start "
-                "or stop a process instead"
+                "this cluster has its log in etcd, so its members are the processes that run. Nothing was changed. "
+                "Start or stop a process instead"
             )
         self.profiles.check_known(self.group.machine, command)
 

@@ -38,8 +38,8 @@ class DamagedValue(StorageCorrupt):
 
 def damaged(key: bytes) -> DamagedValue:
     return DamagedValue(
-        f"the key {key.decode(errors='replace')!r} of this cluster in etcd is missing, or no member has written its value. "
-        "Let no other program write under the cluster's prefix. Put the value back, or restore a backup"
+        f"the key {key.decode(errors='replace')!r} of this cluster in etcd is missing, or no member has written its "
+        "value. Let no other program write under the cluster's prefix. Put the value back, or restore a backup"
     )
 
 
@@ -78,16 +78,16 @@ class Keyring:
             if self.value:
                 raise damaged(b"cluster")
             raise StartError(
-                "the data under this prefix in etcd is of a newer version of coordlib, or of another program. Upgrade this "
-                "member, or use another prefix"
+                "the data under this prefix in etcd is of a newer version of coordlib, or of another program. Upgrade "
+                "this member, or use another prefix"
             )
         try:
             copies = dict(cbor.decode(value[1:]))
             id = next((id for id in self.secret_ids if id in copies), None)
             if id is None:
                 raise StartError(
-                    "the cluster under this prefix in etcd has another secret or another name. Give this member the same "
-                    "as the others. To change the secret, start the members with [new, old] first"
+                    "the cluster under this prefix in etcd has another secret or another name. Give this member the "
+                    "same as the others. To change the secret, start the members with [new, old] first"
                 )
             self.cluster_uuid, self._data_keys = cbor.decode(_open(self._secrets[id], id, copies[id]))
         except (cbor.CBORError, InvalidTag, TypeError, ValueError):
@@ -120,7 +120,11 @@ class Keyring:
         return bytes([FORMAT_VERSION]) + cbor.encode(others | own)
 
     def seal(self, key: bytes, data: bytes) -> bytes:
-        """Encrypt and authenticate `data` for storage under the etcd key `key`. Every call returns a different value."""
+        """
+        Encrypt and authenticate `data` for storage under the etcd key `key`.
+
+        Every call returns a different value.
+        """
         return len(self._data_keys).to_bytes(2) + self._seal(self._data_keys[-1], key, data)
 
     def open(self, key: bytes, value: bytes) -> bytes:

@@ -33,7 +33,9 @@ __all__ = ["Archive", "EtcdGen", "LeaderEntry", "MemberEntry", "Position", "cut"
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
-"""An etcd operation with several steps, written as a generator that yields requests and receives their successful replies."""
+"""
+An etcd operation with several steps, written as a generator that yields requests and receives their successful replies.
+"""
 
 CLOSED: Final = b"closed"
 CLUSTER: Final = b"cluster"
@@ -167,9 +169,7 @@ class Archive:
         block = b""
         for first in range(0, count, PIECES_READ_MAX):
             end = min(first + PIECES_READ_MAX, count)
-            reply = yield Txn(
-                (), (GetOp(self._key), GetOp(_piece_key(folder, first), _piece_key(folder, end)))
-            )
+            reply = yield Txn((), (GetOp(self._key), GetOp(_piece_key(folder, first), _piece_key(folder, end))))
             found = dict(reply.items)
             for key in (_piece_key(folder, number) for number in range(first, end)):
                 if key not in found and found.get(self._key) != label:
@@ -225,9 +225,7 @@ class Archive:
 
         `kept` is the sorted list of the key prefixes of the copies to keep.
         """
-        return map(
-            DeleteOp, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"]
-        )
+        return map(DeleteOp, [self._key + b"/", *(folder + b"0" for folder in kept)], [*kept, self._key + b"0"])
 
 
 def _piece_key(folder: bytes, number: int) -> bytes:

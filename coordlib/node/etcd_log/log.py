@@ -152,9 +152,7 @@ class EtcdLog:
         self.confirmed: list[tuple[object, int]] = []
         self.failed: list[object] = []
         self.restored: SnapshotSink | None = None
-        self.counters = dict.fromkeys(
-            ("etcd_requests", "etcd_failures", "etcd_batches", "etcd_snapshots_loaded"), 0
-        )
+        self.counters = dict.fromkeys(("etcd_requests", "etcd_failures", "etcd_batches", "etcd_snapshots_loaded"), 0)
         self.peer_up, self.peer_down = peers.peer_up, peers.peer_down
         self.receive = peers.receive
 
@@ -482,13 +480,10 @@ class EtcdLog:
                 yield from self._close_gen("its keys were deleted", b"")
             if self._settings.is_restart:
                 raise StorageCorrupt(
-                    "this member's cluster was deleted from etcd, and an automatic restart forms no new one. To begin with "
-                    "an empty cluster, restart the application"
+                    "this member's cluster was deleted from etcd, and an automatic restart forms no new one. To begin "
+                    "with an empty cluster, restart the application"
                 )
-            first = (
-                PutOp(CLUSTER, keyring.first(keyring.random_bytes(16))),
-                PutOp(TAIL, Position().encode()),
-            )
+            first = (PutOp(CLUSTER, keyring.first(keyring.random_bytes(16))), PutOp(TAIL, Position().encode()))
             self._poll_ms = 0
             if (yield Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), first)).is_done:
                 self._out.log(logging.INFO, "cluster.formed", "formed a new cluster in etcd")
@@ -496,8 +491,8 @@ class EtcdLog:
         keyring.read(found[CLUSTER])
         if known not in (b"", keyring.cluster_uuid):
             raise StorageCorrupt(
-                "this member's cluster was deleted from etcd, and another one has its prefix now. Restart the process to "
-                "join that one"
+                "this member's cluster was deleted from etcd, and another one has its prefix now. Restart the process "
+                "to join that one"
             )
         return True
 
@@ -521,8 +516,8 @@ class EtcdLog:
         The mark is needed because members that start later would be unable to detect the loss.
         """
         text = (
-            f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no member "
-            "runs while the key 'closed' is under its prefix. See docs/operate/etcd.md"
+            f"etcd has lost acknowledged writes of this cluster: {cause}. Fencing tokens and ids could repeat, so no "
+            "member runs while the key 'closed' is under its prefix. See docs/operate/etcd.md"
         )
         self._become_follower()
         yield Txn((Compare(CLUSTER, cluster),), (PutOp(CLOSED, text.encode()), DeleteOp(LEADER)))
@@ -583,9 +578,7 @@ class EtcdLog:
         yield Txn((Compare(CLUSTER, keyring.value), Compare(key, found.get(key, b""))), (change,))
         return False
 
-    def _append_gen(
-        self, term: int, backlog: Backlog, conditions: Sequence[Compare], *also: PutOp
-    ) -> EtcdGen[bool]:
+    def _append_gen(self, term: int, backlog: Backlog, conditions: Sequence[Compare], *also: PutOp) -> EtcdGen[bool]:
         records = self._records
         value = records.seal(term, *backlog.next_piece())
         reply = yield Txn(
@@ -752,7 +745,8 @@ class EtcdLog:
             problems.append("this member is still reading the log from etcd")
         elif self.leader and not self.is_leader and self.leader not in self._peers.connected():
             problems.append(
-                f"there is no connection with the leader {self.leader!r}: members must reach each other at their endpoints"
+                f"there is no connection with the leader {self.leader!r}: "
+                "members must reach each other at their endpoints"
             )
         return problems
 

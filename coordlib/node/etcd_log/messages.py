@@ -74,9 +74,7 @@ def encode_txn(txn: Txn, prefix: bytes) -> Any:
             case PutOp(key, value, lease):
                 message.operations.add(put={"key": prefix + key, "value": value, "lease": lease})
             case GetOp(key, end, limit):
-                message.operations.add(
-                    get={"key": prefix + key, "end": prefix + end if end else None, "limit": limit}
-                )
+                message.operations.add(get={"key": prefix + key, "end": prefix + end if end else None, "limit": limit})
             case DeleteOp(key, end):
                 message.operations.add(delete={"key": prefix + key, "end": prefix + end if end else None})
     return message

@@ -56,9 +56,7 @@ class EtcdPeers:
         self._values = values
         self.members = members_in(values, self._keyring)
         if strays := values.keys() - {MEMBERS + name.encode() for name in self.members}:
-            text = (
-                f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
-            )
+            text = f"the key {min(strays)!r:.100} of this cluster in etcd is ignored: no member has written it"
             self._out.log(logging.WARNING, "etcd.stray-key", text)
         records = {
             name: MemberRecord(name, member.endpoint, member.run_id, since=int.from_bytes(member.run_id[:7]))
@@ -100,6 +98,4 @@ class EtcdPeers:
 
     def _announce(self, name: str, *, wants_answer: bool) -> None:
         self._out.send(name, self._peers.profile)
-        self._out.send(
-            name, self._peers.announcement(name)._replace(known_disks=(), wants_answer=wants_answer)
-        )
+        self._out.send(name, self._peers.announcement(name)._replace(known_disks=(), wants_answer=wants_answer))

@@ -85,9 +85,7 @@ class Records:
             for index, data in enumerate(batch, first):
                 if index > self.index:
                     self.index = index
-                    self.committed.append(
-                        Entry(term, index, EntryKind.COMMAND if data else EntryKind.NOOP, data)
-                    )
+                    self.committed.append(Entry(term, index, EntryKind.COMMAND if data else EntryKind.NOOP, data))
             self._ends.append((self.index, term, self.position))
             self.end_before(self.index - len(self.committed))
         return True

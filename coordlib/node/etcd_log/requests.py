@@ -87,7 +87,11 @@ class RenewLease(NamedTuple):
 
 
 class RevokeLease(NamedTuple):
-    """A request to revoke a lease and delete its keys. The reply is a `LeaseReply`, even if the lease had already expired."""
+    """
+    A request to revoke a lease and delete its keys.
+
+    The reply is a `LeaseReply`, even if the lease had already expired.
+    """
 
     lease: int
 

@@ -1,4 +1,6 @@
-"""The part of the gossip protocol that clients and members share: polling peers for changes, and answering their polls."""
+"""
+The part of the gossip protocol that clients and members share: polling peers for changes, and answering their polls.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +119,9 @@ class Gossip(ABC):
 
     @abstractmethod
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
-        """Reply to the peer's pending request for changes, if there is something to report or the request has timed out."""
+        """
+        Reply to the peer's pending request for changes, if there is something to report or the request has timed out.
+        """
 
     @abstractmethod
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
@@ -214,9 +218,7 @@ class Gossip(ABC):
             ahead_ms = reply.time_ms - replica.clock.now_ms()
             self._correct_clock(source, ahead_ms if ahead_ms > 0 else min(0, ahead_ms + now - peer.asked_ms))
             if reply.horizon_ms > replica.horizon_ms and self._resync is None:
-                if replica.log.last and not self.horizon.has_deletions_before(
-                    reply.horizon_ms, reply.time_ms
-                ):
+                if replica.log.last and not self.horizon.has_deletions_before(reply.horizon_ms, reply.time_ms):
                     self._begin_resync(source, reply.horizon_ms, now)
                     return
                 replica.horizon_ms = reply.horizon_ms
@@ -309,13 +311,7 @@ class Gossip(ABC):
         the peer is expected to receive from other members (see `Replica.changes`).
         """
         peer, replica = self._peers[source], self.replica
-        changes = replica.changes(
-            peer.has,
-            REPLY_SIZE_BYTES,
-            maps=query.maps,
-            seen=dict(query.seen),
-            coming=coming,
-        )
+        changes = replica.changes(peer.has, REPLY_SIZE_BYTES, maps=query.maps, seen=dict(query.seen), coming=coming)
         if not changes.rows and changes.is_complete and not even_if_empty:
             peer.has = changes.up_to  # it already has these changes, or does not want them
             return 0

@@ -103,9 +103,7 @@ class Horizon:
         clock = self._replica.clock
         one_per_interval = {time // self._interval_ms: (time, number) for time, number in checkpoints}
         self.checkpoints = tuple(one_per_interval.values())
-        self.next_checkpoint_ms = clock.monotonic(clock.now_ms()) + min(
-            self._interval_ms, FIRST_CHECKPOINT_MS
-        )
+        self.next_checkpoint_ms = clock.monotonic(clock.now_ms()) + min(self._interval_ms, FIRST_CHECKPOINT_MS)
 
     def propose(self) -> int | None:
         """

@@ -133,7 +133,8 @@ class MemberGossip(Gossip):
         self._merge(source, peer, reply)
         last = self.replica.log.last
         if reply.is_flushing and reply.is_complete:
-            # Keep the oldest flush, so that it completes even if more keep coming, and the newest, which covers the rest.
+            # Keep the oldest flush, so that it completes even if more keep coming, and the newest, which covers the
+            # rest.
             self._peer_flushes.setdefault(source, [])[1:] = [(last, reply.since)]
             if isinstance(source, bytes):
                 self._flush_target = last
@@ -176,9 +177,7 @@ class MemberGossip(Gossip):
         is_query_outdated = self.replica.log.last > peer.last_at_query
         if is_query_outdated and self._last_from_client <= peer.has and not is_urgent:
             return
-        coming = {
-            other.run: peer.last_at_query for name, other in self._peers.items() if isinstance(name, str)
-        }
+        coming = {other.run: peer.last_at_query for name, other in self._peers.items() if isinstance(name, str)}
         self._send_changes(source, query, now, even_if_empty=is_urgent, coming=coming)
 
     def _defer_answer(self, route: bytes, peer: GossipPeer, is_overdue: bool) -> None:

@@ -81,9 +81,7 @@ class Backups:
             self._open[name] = _Backup(self._pieces(group, cluster_uuid), now)
         backup = self._open.get(name)
         if backup is None or number not in (backup.number, backup.number + 1):
-            raise ConditionFailed(
-                "the leader has changed, or has abandoned the backup. No backup was made; try again"
-            )
+            raise ConditionFailed("the leader has changed, or has abandoned the backup. No backup was made; try again")
         if number > backup.number:
             del self._open[name]  # after an error, the generator would look complete
             try:

@@ -45,9 +45,7 @@ class DiskSpace:
         can_reach: Returns True if a peer is connected. The disks of disconnected peers are ignored.
     """
 
-    def __init__(
-        self, node_id: str, events: EventStorage, out: Effects, can_reach: Callable[[str], bool]
-    ) -> None:
+    def __init__(self, node_id: str, events: EventStorage, out: Effects, can_reach: Callable[[str], bool]) -> None:
         self._node_id = node_id
         self._events = events
         self._out = out
@@ -79,9 +77,7 @@ class DiskSpace:
     def _fullest(self) -> tuple[int, str]:
         """Return (byte limit for events, name) for the reachable member that has the least disk space left."""
         return min(
-            (limit, name)
-            for name, limit in self._limits.items()
-            if name == self._node_id or self._can_reach(name)
+            (limit, name) for name, limit in self._limits.items() if name == self._node_id or self._can_reach(name)
         )
 
     def admit(self, size_bytes: int) -> None:
@@ -121,9 +117,5 @@ class DiskSpace:
                 self._next_warning_ms = now + WARNING_EVERY_MS
                 text = f"the disk is nearly full. Without room for events, appends raise QuotaExceeded: {DISK_REMEDY}"
                 self._out.log(logging.WARNING, "disk.nearly-full", text)
-        if (
-            streams.keep_ms
-            and streams.first < streams.next
-            and self._fullest()[0] - self._admitted < LOW_BYTES
-        ):
+        if streams.keep_ms and streams.first < streams.next and self._fullest()[0] - self._admitted < LOW_BYTES:
             group.service.propose_internal(Streams.tidy.encode(), now)

@@ -63,9 +63,7 @@ class Leadership:
         is_staying: Returns True if another member is connected and is not being removed.
     """
 
-    def __init__(
-        self, profiles: Profiles, is_staying: Callable[[str], bool], timing: Timing, out: Effects
-    ) -> None:
+    def __init__(self, profiles: Profiles, is_staying: Callable[[str], bool], timing: Timing, out: Effects) -> None:
         self._profiles = profiles
         self._is_staying = is_staying
         self._stall_ms = timing.election_ms_min
@@ -87,7 +85,9 @@ class Leadership:
         return draw if self._profiles.own.priority else lambda low, high: 2 * high + draw(low, high)
 
     def was_late(self, late_ms: int, now: int) -> None:
-        """Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if it is long enough."""
+        """
+        Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if it is long enough.
+        """
         if late_ms >= self._stall_ms:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
 
@@ -101,8 +101,8 @@ class Leadership:
         is_fit = len(self._stalls) < STALLS_MAX or now - self._stalls[0] > STALLS_MS
         if profiles.own.is_fit and not is_fit:
             text = (
-                f"this member stalled {STALLS_MAX} times for {self._stall_ms} ms or more, so it lets others lead for now. "
-                "Check its disk, and the load of its process"
+                f"this member stalled {STALLS_MAX} times for {self._stall_ms} ms or more, so it lets others lead for "
+                "now. Check its disk, and the load of its process"
             )
             self._out.log(logging.WARNING, "leader.unfit", text)
         profiles.set_fit(is_fit)
@@ -115,7 +115,11 @@ class Leadership:
         self._committed = raft.commit_index
 
     def leave(self, raft: Consensus) -> None:
-        """Transfer the leadership to the best successor if this member is the leader. Called before shutdown or removal."""
+        """
+        Transfer the leadership to the best successor if this member is the leader.
+
+        Called before shutdown or removal.
+        """
         if not raft.is_transferring and (successors := self._successors(raft)):
             self._begin(raft, successors[0], "this member is leaving")
 
@@ -140,12 +144,14 @@ class Leadership:
             target = target or next(iter(successors), "")
             if target not in successors:
                 raise ConditionFailed(
-                    f"{repr(target) if target else 'another member'} cannot take over, and {raft.node_id!r} still leads. A "
-                    f"successor must be a voter, connected, and up to date. These are: {', '.join(successors) or 'none'}"
+                    f"{repr(target) if target else 'another member'} cannot take over, and {raft.node_id!r} still "
+                    "leads. A successor must be a voter, connected, and up to date. These are: "
+                    f"{', '.join(successors) or 'none'}"
                 )
             if rank(profiles.of(target)) < max(rank(profiles.own), rank(profiles.of(successors[0]))):
                 raise ConditionFailed(
-                    f"{target!r} has a lower priority than another member, or stalls, so it would not keep the leadership. "
+                    f"{target!r} has a lower priority than another member, or stalls, "
+                    "so it would not keep the leadership. "
                     f"{raft.node_id!r} still leads. Change the priorities, or close the leader: it then hands over"
                 )
             self._begin(raft, target, "a transfer was requested")
@@ -174,6 +180,4 @@ class Leadership:
 
     def _begin(self, raft: Consensus, name: str, reason: str) -> None:
         raft.transfer_leadership(name)
-        self._out.log(
-            logging.INFO, "leader.transfer", f"handing the leadership to {name!r}: {reason}", peer=name
-        )
+        self._out.log(logging.INFO, "leader.transfer", f"handing the leadership to {name!r}: {reason}", peer=name)

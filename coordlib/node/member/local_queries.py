@@ -47,7 +47,8 @@ class LocalService:
     """
     Answers local queries from this member's state.
 
-    Every query is answered or passed to the scheduler within `WAIT_MS`, so those of a disconnected client are soon forgotten.
+    Every query is answered or passed to the scheduler within `WAIT_MS`, so those of a disconnected client are soon
+    forgotten.
 
     Attributes:
         replies: The replies to send, by route. The sender removes them. An empty body means that this member cannot
@@ -194,7 +195,11 @@ class LocalService:
             self._log.wants_commits = False
 
     def _end(self, waiting: _Waiting, reply: bytes | None = None) -> None:
-        """Answer a waiting query, from the state unless `reply` is given. No reply is kept for clients that must wait."""
+        """
+        Answer a waiting query, from the state unless `reply` is given.
+
+        No reply is kept for clients that must wait.
+        """
         body, quiet = waiting.question[1], self._quiet(waiting)
         self._remove_from_index(waiting)
         del self._waiting[waiting.question]

@@ -64,8 +64,4 @@ class SessionOwners:
 
 def _live(sessions: Iterable[int], machine: Machine) -> list[int]:
     # A session's id is the log index that opened it, which this member may not have applied yet.
-    return [
-        session
-        for session in sessions
-        if session > machine.applied_index or machine.sessions.is_alive(session)
-    ]
+    return [session for session in sessions if session > machine.applied_index or machine.sessions.is_alive(session)]

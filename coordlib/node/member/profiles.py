@@ -85,14 +85,11 @@ class Profiles:
             and not lacking & applied
         }
         membership = self._peers.membership
-        if (
-            any(peer.is_up for peer in older.values())
-            or len(set(membership.voters) - set(older)) < membership.quorum
-        ):
+        if any(peer.is_up for peer in older.values()) or len(set(membership.voters) - set(older)) < membership.quorum:
             names = ", ".join(older)
             raise UpgradeNeeded(
-                f"this operation needs a newer version of coordlib than these members have: {names}. Nothing was changed. "
-                "Upgrade all members before you use new features",
+                f"this operation needs a newer version of coordlib than these members have: {names}. Nothing was "
+                "changed. Upgrade all members before you use new features",
                 members=names,
             )
 

@@ -66,9 +66,7 @@ def next_configuration(
     if 2 * sum(name in current for name in voters) <= len(voters):
         voters = present.voters  # the cluster would stop
     learners = tuple(
-        record.name
-        for record in records
-        if record.disk_id and not record.removal and record.name not in voters
+        record.name for record in records if record.disk_id and not record.removal and record.name not in voters
     )
     return Configuration(voters, learners, () if voters == present.voters else present.voters)
 
@@ -152,7 +150,5 @@ class Reconfiguration:
         data = cbor.encode(ConfigurationEntry(wanted, members.version, list(records.values())))
         with suppress(Overloaded):  # the next step tries again
             self._step_index = raft.propose(data, int(EntryKind.CONFIGURATION)).index
-            text = "; ".join(
-                f"{part} {', '.join(names)}" for part, names in wanted._asdict().items() if names
-            )
+            text = "; ".join(f"{part} {', '.join(names)}" for part, names in wanted._asdict().items() if names)
             self._out.log(logging.INFO, "members.configured", f"new configuration: {text}")

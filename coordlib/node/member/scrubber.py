@@ -40,8 +40,8 @@ FREE_BYTES_MIN: Final = 16 << 20  # free space that a repair leaves for the log
 DAMAGE_SHOWN_MAX: Final = 10
 
 _REMEDY: Final = (
-    "Its repair needs another member that has it, and free space for one file. If no member has it, restore a backup, or "
-    "drop it with `keep_events`"
+    "Its repair needs another member that has it, and free space for one file. If no member has it, restore a backup, "
+    "or drop it with `keep_events`"
 )
 
 
@@ -97,7 +97,11 @@ class Scrubber:
     # -- time
 
     def schedule(self) -> None:
-        """Set the timer for the next check or repair. Call this regularly, because other readers may have found damage."""
+        """
+        Set the timer for the next check or repair.
+
+        Call this regularly, because other readers may have found damage.
+        """
         self.timer.set(min(self._check_ms, self._repair_ms) if self._events.damage else self._check_ms)
 
     def tick(self, group: ConsensusGroup, now: int, wall_ms: int) -> None:
@@ -174,9 +178,7 @@ class Scrubber:
         if file not in storage.damage:
             self._end_repair(file)
             self._repaired += 1
-            self._out.log(
-                logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}"
-            )
+            self._out.log(logging.INFO, "events.repaired", f"repaired the file that begins with event number {file}")
         elif wanted:
             peer = next((name for name in self._peers() if name not in repair.asked), None)
             if peer is None:
@@ -211,7 +213,9 @@ class Scrubber:
     # -- status
 
     def _log_once(self, level: int, name: str, file: int, advice: str) -> None:
-        """Log a message about the damage to `file`, unless the log event `name` has already been emitted for that file."""
+        """
+        Log a message about the damage to `file`, unless the log event `name` has already been emitted for that file.
+        """
         if (file, name) not in self._reported:
             self._reported.add((file, name))
             self._out.log(level, name, f"{self._events.damage[file]}. {advice}")

@@ -154,9 +154,7 @@ class Acceptor:
         kernel, route = self._kernel, connection.address
         if not kernel.can_reach(route):
             if not self._transport.has_room():
-                text = (
-                    "refused a client: there are too many for this process's limit of open files (ulimit -Hn)"
-                )
+                text = "refused a client: there are too many for this process's limit of open files (ulimit -Hn)"
                 self._faults.report("", "no-room", text, now)
                 self._transport.drop_route(route)
                 self.drop(route)

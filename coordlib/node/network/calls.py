@@ -13,13 +13,13 @@ forward the call only to their own clients, so it cannot loop. A call is retried
 definitely not delivered. A call that may have been delivered is never resent, because only the caller can judge whether
 that is safe.
 
-A member *drains* before it stops. It reports new calls as undelivered, so that they take another route, and waits for the
-answers to those that it has forwarded. That alone would lose the messages that are in transit when its connections close, so
-it also sends each possible caller a *stop notice*: a call to session 0, which no application has. The receiver stops using
-this member for calls, and answers "unreachable". Connections preserve order, so the answer proves that the receiver has all
-earlier replies, and that none of its calls is in transit. Every later reply is followed by another notice. Version 0.1.0
-answers a notice in the same way, but continues to try the member, so it can still lose a call that it sends at the
-last moment.
+A member *drains* before it stops. It reports new calls as undelivered, so that they take another route, and waits for
+the answers to those that it has forwarded. That alone would lose the messages that are in transit when its connections
+close, so it also sends each possible caller a *stop notice*: a call to session 0, which no application has. The
+receiver stops using this member for calls, and answers "unreachable". Connections preserve order, so the answer proves
+that the receiver has all earlier replies, and that none of its calls is in transit. Every later reply is followed by
+another notice. Version 0.1.0 answers a notice in the same way, but continues to try the member, so it can still lose a
+call that it sends at the last moment.
 
 Invariant: an application receives a call at most once, and only for its current session. Invariant: a call fails as
 "unreachable" only if no application has received it or ever will. A lost connection does not prove that, since the call
@@ -69,7 +69,11 @@ WINDOW_SIZE_BYTES: Final = 16 * 1024 * 1024
 """The total size of those calls, which allows a megabyte for each thread."""
 
 WAIT_PERCENT: Final = 80
-"""The share of its timeout that a call may spend waiting for the window or a thread. The rest is reserved for running it."""
+"""
+The share of its timeout that a call may spend waiting for the window or a thread.
+
+The rest is reserved for running it.
+"""
 
 _NO_SESSION: Final = 0  # the target of a stop notice
 _STALE_MAX: Final = 64
@@ -120,9 +124,7 @@ def check_answer(status: int, body: bytes) -> None:
             an answer.
     """
     if status not in tuple(CallStatus):
-        raise UsageError(
-            f"the status of an answer must be one of {[s.name for s in CallStatus]}; got {status}"
-        )
+        raise UsageError(f"the status of an answer must be one of {[s.name for s in CallStatus]}; got {status}")
     if len(body) > BODY_SIZE_BYTES_MAX:
         raise UsageError(f"the answer has {len(body)} bytes; at most {BODY_SIZE_BYTES_MAX} can be sent")
 
@@ -130,9 +132,7 @@ def check_answer(status: int, body: bytes) -> None:
 class _Numbered:
     """Base class of `Calls` and `CallRouter` that assigns call ids and tracks deadlines. Not thread-safe."""
 
-    def __init__(
-        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
-    ) -> None:
+    def __init__(self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         self._node = node
         self._out = out
         self._random_bytes = random_bytes
@@ -261,11 +261,10 @@ class CallRouter(_Numbered):
         else:
             self._pass_on(source, call, now + min(call.budget_ms, BUDGET_MS_MAX), routes, now)
 
-    def _pass_on(
-        self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int
-    ) -> None:
+    def _pass_on(self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int) -> None:
         """
-        Forward a call on the first of `routes`, or report it as undelivered if there are none or this member is draining.
+        Forward a call on the first of `routes`, or report it as undelivered if there are none or this member is
+        draining.
 
         The remaining routes are tried later only if the call was definitely not delivered.
         """
@@ -354,9 +353,7 @@ class CallRouter(_Numbered):
     @property
     def is_draining(self) -> bool:
         """True if this member is stopping, but would lose a call or its answer if it stopped now."""
-        return self._drain_deadline_ms is not None and bool(
-            self._forwards or self._to_notify or self._notices
-        )
+        return self._drain_deadline_ms is not None and bool(self._forwards or self._to_notify or self._notices)
 
     def _notify_if_draining(self, source: Source) -> None:
         if self._drain_deadline_ms is not None:
@@ -386,9 +383,7 @@ class CallRouter(_Numbered):
 class Calls(_Numbered):
     """The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones."""
 
-    def __init__(
-        self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int
-    ) -> None:
+    def __init__(self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         super().__init__(node, out, random_bytes, pending_max)
         self.session = 0  # this application's session, or 0
         self.is_serving = False
@@ -410,10 +405,7 @@ class Calls(_Numbered):
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
             self._end(call, None, error)
         elif len(self._pending) >= self._pending_max or self._is_queue_full(call):
-            message = (
-                f"{self._pending_max} calls from this process are already waiting for answers; back off "
-                "and retry"
-            )
+            message = f"{self._pending_max} calls from this process are already waiting for answers; back off and retry"
             self._end(call, None, Overloaded(message))
         elif now >= call.deadline_ms:
             self._unreachable(call, "its deadline passed before it could be sent")
@@ -513,9 +505,7 @@ class Calls(_Numbered):
         else:
             self._out.send(member, RoutedReply(call_id, CallStatus.UNREACHABLE, b""))
 
-    def _deliver(
-        self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int
-    ) -> None:
+    def _deliver(self, source: Source, call_id: int, caller: int, budget_ms: int, body: bytes, now: int) -> None:
         if len(self._inbound) >= self._pending_max:
             why = f"{self._pending_max} calls are already waiting for the called application"
             self._reply(source, self._refusal(call_id, why), now)
@@ -540,9 +530,7 @@ class Calls(_Numbered):
             self._end(call, body, None)
         elif status == CallStatus.ERROR:
             error = commands.error_reply(body)
-            self._end(
-                call, None, error or RemoteProtocolError("received an error reply that contains no error")
-            )
+            self._end(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
         elif status == CallStatus.UNREACHABLE:
             self._try_routes(pending, now)
         else:
@@ -559,7 +547,9 @@ class Calls(_Numbered):
             self._out.send(name, Serving(self.session))
 
     def source_gone(self, member: str) -> None:
-        """Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection has been lost."""
+        """
+        Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection has been lost.
+        """
         for id in [id for id, pending in self._pending.items() if pending.via == member]:
             self._lost(self._pending.pop(id).call)
         self._newest_from.pop(member, None)
@@ -612,15 +602,11 @@ class Calls(_Numbered):
 
     def _unreachable(self, call: Request, why: str) -> None:
         self.counters["calls_unreachable"] += 1
-        message = (
-            f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
-        )
+        message = f"the application with session {call.target} cannot be reached: {why}. The call was not delivered"
         self._end(call, None, ServiceUnreachable(message, target=call.target))
 
     def _lost(
-        self,
-        call: Request,
-        why: str = "the connection to the called application broke before its answer came",
+        self, call: Request, why: str = "the connection to the called application broke before its answer came"
     ) -> None:
         self.counters["calls_lost"] += 1
         message = f"{why}. It may have acted on the call"

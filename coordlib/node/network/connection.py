@@ -38,11 +38,7 @@ class PeerConnection(Generic[Address]):
     __slots__ = ("address", "channel", "handler", "source", "was_used")
 
     def __init__(
-        self,
-        address: Address,
-        channel: Channel,
-        handler: Callable[[Any, Batch, int], None],
-        source: str | bytes,
+        self, address: Address, channel: Channel, handler: Callable[[Any, Batch, int], None], source: str | bytes
     ) -> None:
         self.address: Address = address
         self.channel = channel

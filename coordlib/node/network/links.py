@@ -253,14 +253,14 @@ class Links:
 
     def _reconnect_now(self, name: str) -> None:
         """Reconnect immediately to a member that has restarted, instead of waiting for the transport's next retry."""
-        for dialer in [
-            dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_up
-        ]:
+        for dialer in [dialer for dialer in self._dialers.values() if dialer.name == name and not dialer.is_up]:
             self._disconnect(dialer)
             self.connect(dialer.endpoint, name, (dialer.lane,))
 
     def connect_now(self, endpoint: str) -> None:
-        """Connect this client to a member that has just started listening, without waiting for the transport's next retry."""
+        """
+        Connect this client to a member that has just started listening, without waiting for the transport's next retry.
+        """
         dialers = [dialer for dialer in self._dialers.values() if dialer.endpoint == endpoint]
         if not any(dialer.is_up for dialer in dialers):
             for dialer in dialers:
@@ -275,7 +275,11 @@ class Links:
                 self.connect(endpoint, name)
 
     def disconnect_former(self, endpoints: dict[str, str]) -> None:
-        """Disconnect this client from members that are not in `endpoints` or have moved. Configured endpoints are kept."""
+        """
+        Disconnect this client from members that are not in `endpoints` or have moved.
+
+        Configured endpoints are kept.
+        """
         for dialer in list(self._dialers.values()):
             has_moved = not dialer.is_established and endpoints.get(dialer.name) != dialer.endpoint
             if dialer.is_named and (dialer.name not in endpoints or has_moved):
@@ -295,11 +299,7 @@ class Links:
             dialer.initiator.use_epoch(0)  # the peer may have restarted with our newest secret
             self._start_over(dialer, now)
             return
-        if (
-            dialer.is_established
-            and not self._identity.is_member
-            and now - dialer.established_ms < HELLO_AGAIN_MS
-        ):
+        if dialer.is_established and not self._identity.is_member and now - dialer.established_ms < HELLO_AGAIN_MS:
             self.problems[dialer.label] = (
                 f"member {dialer.name!r} closed the connection right after the handshake. It may have stopped, or have "
                 "too many clients for its limit of open files (ulimit -Hn): see its log"
@@ -348,7 +348,11 @@ class Links:
                 self._hello(dialer, now)
 
     def _start_over(self, dialer: _Dialer, now: int) -> None:
-        """Start a new handshake. Because this discards the old keys, the peer is first reported to the kernel as down."""
+        """
+        Start a new handshake.
+
+        Because this discards the old keys, the peer is first reported to the kernel as down.
+        """
         self._lost(dialer)
         dialer.hello_wait_ms = HELLO_AGAIN_MS
         self._hello(dialer, now)
@@ -360,7 +364,9 @@ class Links:
         self._transport.send(dialer.id, dialer.initiator.hello(is_rekey=is_rekey))
 
     def _handshake(self, dialer: _Dialer, frame: bytes, now: int) -> None:
-        """Process a frame that the outgoing connection's current keys do not cover, which is usually a handshake reply."""
+        """
+        Process a frame that the outgoing connection's current keys do not cover, which is usually a handshake reply.
+        """
         try:
             result = dialer.initiator.receive(frame)
             messages = decode_messages(result.plaintext) if isinstance(result, Opened) else ()
@@ -388,9 +394,7 @@ class Links:
         was_established, dialer.is_established, dialer.established_ms = dialer.is_established, True, now
         self.problems.pop(name, None)
         self.problems.pop(dialer.endpoint, None)
-        connection = self._dialed[dialer.id] = PeerConnection(
-            dialer.id, channel, self._kernel.peer_messages, name
-        )
+        connection = self._dialed[dialer.id] = PeerConnection(dialer.id, channel, self._kernel.peer_messages, name)
         if dialer.lane == Lane.BULK:
             self._bulk[name] = connection
         # A client may reach one member at two addresses. Then it keeps using the first connection.
@@ -408,9 +412,7 @@ class Links:
     def _report_bad_frame(self, dialer: _Dialer, error: ProtocolError, now: int) -> None:
         if error.code == "wrong-peer":
             self.problems[dialer.label] = str(error)
-        self.faults.report(
-            dialer.label, error.code, f"dropped a bad message from {dialer.label}: {error}", now
-        )
+        self.faults.report(dialer.label, error.code, f"dropped a bad message from {dialer.label}: {error}", now)
 
     def _handshake_failed(self, event: HandshakeFailed, now: int) -> None:
         """Record and log an explanation for a failed transport-level handshake."""
@@ -421,9 +423,7 @@ class Links:
                 if is_about_keys
                 else "not a member or client, perhaps a port probe"
             )
-            text = (
-                f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"
-            )
+            text = f"refused a connection from {event.address or 'an unknown address'} ({event.reason}): {why}"
             self.faults.report("", f"refused-{event.reason}", text, now)
         elif (dialer := self._dialers.get(event.connection)) is not None:
             member = f"member {dialer.name!r}" if dialer.name else "the member"
@@ -445,14 +445,14 @@ class Links:
         return Counter({**self.faults.counters, **frames})
 
     def keys_status(self) -> dict[str, list[str]]:
-        """Return the progress of a secret rotation: this node's secret ids, and some clients that use an older secret."""
+        """
+        Return the progress of a secret rotation: this node's secret ids, and some clients that use an older secret.
+        """
         ids = self._keys.epoch_ids
         older_ids = ids[1:]
         older = [each for each in self._accepted.values() if each.channel.epoch_id in older_ids]
         # A member may only detect that a client has gone by sending something, so send an empty batch.
         names = (
-            each.channel.peer.node
-            for each in older
-            if not each.channel.peer.is_member and self.reply(each.address, [])
+            each.channel.peer.node for each in older if not each.channel.peer.is_member and self.reply(each.address, [])
         )
         return {"ids": [id.hex() for id in ids], "old_clients": list(islice(names, CLIENTS_NAMED_MAX))}

@@ -113,9 +113,7 @@ _BODIES: Final[dict[int, _Declarations]] = {
     RequestKind.QUERY: _Declarations(RequestKind.QUERY, commands.QUERIES),
     RequestKind.WAIT: _Declarations(RequestKind.WAIT, commands.QUERIES),
 }
-_REQUESTS: Final = {
-    kind: _Need(role, f"the request {RequestKind(kind).name}") for kind, role in REQUEST_ROLES.items()
-}
+_REQUESTS: Final = {kind: _Need(role, f"the request {RequestKind(kind).name}") for kind, role in REQUEST_ROLES.items()}
 _MESSAGES: Final = {kind: _Need(role, f"the message {kind.__name__}") for kind, role in MESSAGE_ROLES.items()}
 _UNDECLARED: Final = _Need(KeyRole.MEMBER, "a message or request that this member does not know")
 _SESSION: Final = _Need(KeyRole.CLIENT, "acting for a session")
@@ -169,9 +167,7 @@ def _deny(claims: Claims, need: _Need, refused: Any) -> Denial:
     body = commands.encode_error(error)
     match refused:
         case wire.WireRequest():
-            return Denial(
-                error, wire.Replies((wire.Reply(refused.request_id, wire.ReplyStatus.ERROR, body),))
-            )
+            return Denial(error, wire.Replies((wire.Reply(refused.request_id, wire.ReplyStatus.ERROR, body),)))
         case wire.LocalQuery():
             return Denial(error, wire.LocalReply(refused.number, body))
         case wire.RoutedCall():

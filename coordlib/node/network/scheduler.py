@@ -1,9 +1,9 @@
 """
 How a member shares its time and memory among its clients. This module performs no I/O.
 
-Work for a client runs immediately if `WorkScheduler.admits` it. Otherwise it waits in that client's queue, and the queues
-take turns. Work that does not fit into the queues, or has waited too long, is refused. Messages between members and
-timers never wait here, and a keep-alive waits only for its frame to be decoded. There are three budgets:
+Work for a client runs immediately if `WorkScheduler.admits` it. Otherwise it waits in that client's queue, and the
+queues take turns. Work that does not fit into the queues, or has waited too long, is refused. Messages between members
+and timers never wait here, and a keep-alive waits only for its frame to be decoded. There are three budgets:
 
 * Time. Work stops at the end of a `Slice`, so that the event loop can poll its sockets and run its timers.
 * Replies. Their bytes count until the client confirms them with a *receipt*, because a transport does not reveal how
@@ -48,11 +48,19 @@ DOUBTFUL_RECEIPT_MS_MAX: Final = 1000
 """How long to wait if the client has never sent this member a receipt, because it may be running version 0.1."""
 
 BUSY_SHARE: Final = 8
-"""A client with unconfirmed replies gets no more once an eighth of the budget is in use. The rest is for other clients."""
+"""
+A client with unconfirmed replies gets no more once an eighth of the budget is in use.
+
+The rest is for other clients.
+"""
 
 
 class WorkKind(IntEnum):
-    """The kinds of work. A client has a queue for each, so that its lock release does not wait behind its large reads."""
+    """
+    The kinds of work.
+
+    A client has a queue for each, so that its lock release does not wait behind its large reads.
+    """
 
     FRAME = 0  # decoding a batch of messages, which needs only time
     COMMAND = 1  # appending to the log
@@ -155,7 +163,11 @@ class WorkScheduler:
         run: Callable[[int], None],
         refuse: Callable[[Overloaded], None],
     ) -> None:
-        """Queue work for a request of `size_bytes`. Either `run` or `refuse` is called, unless the client disconnects."""
+        """
+        Queue work for a request of `size_bytes`.
+
+        Either `run` or `refuse` is called, unless the client disconnects.
+        """
         key = (kind, client)
         if self._is_full(key) and (key in self._queues or size_bytes > SMALL_BYTES):
             self._refuse(refuse)
@@ -166,7 +178,8 @@ class WorkScheduler:
         """
         Queue the decoding of a frame.
 
-        If the queues are full, decode the client's oldest frames immediately, because only decoded requests can be refused.
+        If the queues are full, decode the client's oldest frames immediately, because only decoded requests can be
+        refused.
         """
         key, now = (WorkKind.FRAME, route), self.clock()
         self._push(key, _Task(run, None, size_bytes, now))
@@ -191,16 +204,15 @@ class WorkScheduler:
 
     def _refuse(self, refuse: Callable[[Overloaded], None]) -> None:
         self.counters["work_refused"] += 1
-        refuse(
-            Overloaded(f"member {self._node_id!r} has too much work. Nothing was changed; back off and retry")
-        )
+        refuse(Overloaded(f"member {self._node_id!r} has too much work. Nothing was changed; back off and retry"))
 
     def serve(self, now: int) -> None:
-        """Serve the short queues for one slice, so that light clients are answered quickly, and then all queues for another."""
+        """
+        Serve the short queues for one slice, so that light clients are answered quickly, and then all queues for
+        another.
+        """
         if self._queues:
-            self._serve_slice(
-                [key for key in self._queues if self._queue_bytes[key] <= SHORT_QUEUE_BYTES], now
-            )
+            self._serve_slice([key for key in self._queues if self._queue_bytes[key] <= SHORT_QUEUE_BYTES], now)
             self._serve_slice(self._queues, now)
         self._slice.renew()
 
@@ -242,7 +254,9 @@ class WorkScheduler:
         return task
 
     def end_turn(self, now: int) -> None:
-        """Prepare for the next iteration of the node's loop, and request it immediately if waiting work can continue."""
+        """
+        Prepare for the next iteration of the node's loop, and request it immediately if waiting work can continue.
+        """
         self._slice.renew()
         if self._queues and any(self._is_due(key, now) for key in self._queues):
             self._wake_timer.set(now)
@@ -274,11 +288,10 @@ class WorkScheduler:
         self._request_receipt(client)
 
     def admits_call(self, callee: bytes, size_bytes: int) -> bool:
-        """Count a relayed call like a reply and return True, unless `callee` is behind and half of the budget is in use."""
-        if (
-            callee in self._unconfirmed
-            and 2 * self._unconfirmed_bytes >= self._tuning.unconfirmed_size_bytes_max
-        ):
+        """
+        Count a relayed call like a reply and return True, unless `callee` is behind and half of the budget is in use.
+        """
+        if callee in self._unconfirmed and 2 * self._unconfirmed_bytes >= self._tuning.unconfirmed_size_bytes_max:
             return False
         self.charge(callee, size_bytes)
         return True

@@ -128,7 +128,11 @@ def _digest(value: object) -> str:
 
 @cache
 def _code_digest() -> str:
-    """Return a hash of coordlib's installed source files. A forked child inherits the cached value along with the code."""
+    """
+    Return a hash of coordlib's installed source files.
+
+    A forked child inherits the cached value along with the code.
+    """
     digest = hashlib.sha256()
     for path in sorted(Path(__file__).parents[2].rglob("*.py")):
         with contextlib.suppress(FileNotFoundError):  # the package is being reinstalled
@@ -184,9 +188,7 @@ class MemberDirectory:
         if settings.data_dir is None:
             os.makedirs(self.path, 0o700, exist_ok=True)
             if not ownership.is_private(self.path):
-                raise StartError(
-                    f"{self.path} is not a private directory of this user: remove it, or set TMPDIR"
-                )
+                raise StartError(f"{self.path} is not a private directory of this user: remove it, or set TMPDIR")
             return
         if problem := self.owner_problem():
             raise StartError(problem)
@@ -300,7 +302,8 @@ class MemberDirectory:
         """
         Register a cluster object as a user of the member, until `detach` is called or this process exits.
 
-        Return a file lock to pass to `detach`, and a flag that is true if this is the only cluster object with this version.
+        Return a file lock to pass to `detach`, and a flag that is true if this is the only cluster object with this
+        version.
         """
         with self._taking_turns():
             lock = self._open(ATTACHED_PREFIX + version.name)
@@ -348,9 +351,7 @@ class MemberDirectory:
         Call this before starting a member, while holding the directory lock.
         """
         with self._taking_turns():
-            for name in set(self._attached_names()) - {
-                ATTACHED_PREFIX + one.name for one in self._attached()
-            }:
+            for name in set(self._attached_names()) - {ATTACHED_PREFIX + one.name for one in self._attached()}:
                 os.unlink(f"{self.path}/{name}")
 
     def _attached_names(self) -> list[str]:

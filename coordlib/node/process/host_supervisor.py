@@ -51,7 +51,8 @@ STABLE_MS: Final = 30_000
 
 _KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
-    "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put the "
+    "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. "
+    "Then put the "
     "directory back, or run `coordlib members replace` or `coordlib restore`"
 )
 
@@ -173,11 +174,7 @@ class HostSupervisor(Supervisor):
         error, self._error = self._error, None
         lock = self._directory.try_lock()
         try:
-            run = (
-                self._directory.read_run()
-                if lock is None
-                else self._review(self._directory.read_run(), error)
-            )
+            run = self._directory.read_run() if lock is None else self._review(self._directory.read_run(), error)
             if run.problem and not self._is_first:
                 self.problem = run.problem
                 self.final_problem = run.problem if run.is_final else ""
@@ -278,9 +275,7 @@ class HostSupervisor(Supervisor):
                     why = "newer processes have started it: restart this one"
                 else:
                     why = "other processes still use it: it is replaced when they have ended"
-                self.problem = (
-                    f"it differs from this cluster object in: {differences}. {why[0].upper()}{why[1:]}"
-                )
+                self.problem = f"it differs from this cluster object in: {differences}. {why[0].upper()}{why[1:]}"
                 text = "%s: the member of this host keeps its version, although %s"
                 log.warning(text, self._client.label, self.problem, extra={"event": "member.differs"})
             self.settled.set()
@@ -321,7 +316,9 @@ class HostSupervisor(Supervisor):
                 self._process.close()
 
     def _wait_for_member(self) -> None:
-        """Wait until the member has exited and freed its directory and port, or until another cluster object attaches."""
+        """
+        Wait until the member has exited and freed its directory and port, or until another cluster object attaches.
+        """
         deadline = time.monotonic() + END_SECONDS - 1
         while (lock := self._directory.try_lock()) is None:
             is_member = self._process is not None or self._directory.read_run().is_running
@@ -354,9 +351,7 @@ class _Process:
         self._name = settings.node or settings.cluster
         self._unread = b""
         given = {"settings": asdict(settings), "version": asdict(version), "lock": lock.fileno()}
-        title = (
-            f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
-        )
+        title = f"member {settings.node or '(log in etcd)'} of cluster {settings.cluster} in {settings.directory}"
         paths = [_FIRST_PATHS.get(path, resolved) for path, resolved in _resolved_paths().items()]
         with fork.starting:
             # -P and PYTHONPATH make it import exactly the same modules as the application.
@@ -387,9 +382,7 @@ class _Process:
         *lines, self._unread = self._unread.split(b"\n")
         for line in lines:
             text = line.decode(errors="replace")
-            log.warning(
-                "%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"}
-            )
+            log.warning("%s: the member's process wrote: %s", self._name, text, extra={"event": "member.output"})
         if data != b"":
             return False
         self.close()
@@ -414,7 +407,11 @@ def _resolved_paths() -> dict[str, str]:
 
 
 _FIRST_PATHS: Final = _resolved_paths()
-"""`sys.path` as resolved at import time. By the time a member starts, a symbolic link may point to a different release."""
+"""
+`sys.path` as resolved at import time.
+
+By the time a member starts, a symbolic link may point to a different release.
+"""
 
 
 def _interpreter() -> str:

@@ -21,9 +21,7 @@ class MemoryDisk:
     """
 
     def __init__(self, settings: MemberSettings) -> None:
-        self.storage = MemoryStorage(
-            node_id=settings.node, cluster_name=settings.cluster, new_disk_id=os.urandom(16)
-        )
+        self.storage = MemoryStorage(node_id=settings.node, cluster_name=settings.cluster, new_disk_id=os.urandom(16))
         self.maps = MemoryMaps()
 
 
@@ -34,9 +32,7 @@ class MemorySupervisor(Supervisor):
     It never restarts the member, because without a disk only a bug can make it fail.
     """
 
-    def __init__(
-        self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool, is_inherited: bool
-    ) -> None:
+    def __init__(self, settings: MemberSettings, disk: MemoryDisk, *, has_run: bool, is_inherited: bool) -> None:
         super().__init__(settings, has_run=has_run, is_inherited=is_inherited)
         self.member = MemberDriver(settings, disk.storage, disk.maps)
         self._has_begun = self._is_announced = False

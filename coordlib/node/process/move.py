@@ -68,9 +68,7 @@ REQUEST_SECONDS: Final = 30.0
 RECORDS_READ_MAX: Final = 128
 _LOST: Final = b"etcd has lost"  # the prefix of the text that members write to `closed`
 _RESTORING: Final = b"a restore has not ended. Run `coordlib restore` again"
-_CHANGED: Final = (
-    "another process has used this cluster in etcd in the meantime. Stop that process and try again"
-)
+_CHANGED: Final = "another process has used this cluster in etcd in the meantime. Stop that process and try again"
 
 
 class StoredCluster:
@@ -84,7 +82,9 @@ class StoredCluster:
     def __init__(self, url: str, cluster: str, secret: object) -> None:
         self.address = EtcdAddress.parse(url, cluster)
         self.moved_name = f"{cluster} (moved to {self.address})"
-        """The cluster name that is written to a directory after a move, which prevents any member from starting there."""
+        """
+        The cluster name that is written to a directory after a move, which prevents any member from starting there.
+        """
         self._cluster = cluster
         self._keyring = Keyring(ClusterKeys.from_secrets(check_secrets(secret), cluster), os.urandom)
         self.client = EtcdClient(self.address, timeout_seconds=REQUEST_SECONDS)
@@ -117,10 +117,12 @@ class StoredCluster:
 
     # -- to etcd -------------------------------------------------------------------------------------------
 
-    def restore(
-        self, pieces: Iterator[bytes], events_limit: int, now_ms: int, not_before_ms: int = 0
-    ) -> None:
-        """Restore a backup into an unused key prefix. See `skip_ahead` for the meaning of `now_ms` and `not_before_ms`."""
+    def restore(self, pieces: Iterator[bytes], events_limit: int, now_ms: int, not_before_ms: int = 0) -> None:
+        """
+        Restore a backup into an unused key prefix.
+
+        See `skip_ahead` for the meaning of `now_ms` and `not_before_ms`.
+        """
         kind, original, *_ = cbor.decode(next(pieces))
         if kind != Piece.HEADER:
             raise UsageError("the backup has shards, and a log in etcd has none. Nothing was changed")
@@ -155,10 +157,7 @@ class StoredCluster:
         check_clock(machine.date_ms, now_ms, not_before_ms)
         _check_events(machine, events, events_limit)
         original = identity.cluster_uuid.hex().encode()
-        note = (
-            b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again"
-            % original
-        )
+        note = b"the move of cluster %s has not ended. Run `coordlib move` at its other members, or again" % original
         folder = VOTES + original + b"/"
         all_votes = GetOp(folder, folder + b"\xff")
         present = self._read(GetOp(CLOSED), all_votes)
@@ -199,8 +198,8 @@ class StoredCluster:
         self.client.ask(Txn((Compare(CLUSTER, b""), Compare(CLOSED, b"")), (PutOp(CLOSED, note),)))
         if self._read(GetOp(CLOSED)).get(CLOSED) != note:
             raise UsageError(
-                f"etcd has a cluster under {self.address.prefix.decode()} already. Nothing was changed. Put another path after "
-                "the servers in the address"
+                f"etcd has a cluster under {self.address.prefix.decode()} already. Nothing was changed. Put another "
+                "path after the servers in the address"
             )
 
     def _fill(
@@ -272,14 +271,10 @@ class StoredCluster:
             (cbor.encode((Piece.EVENTUAL.value, rows_of(block))) for block in blocks),
         )
         restored = restore(pieces, directory, self._cluster, node, now_ms, not_before_ms)
-        self._change(
-            [], PutOp(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target)
-        )
+        self._change([], PutOp(CLOSED, b"it has moved to %s. Give the members data_dir instead of log" % target))
         return restored
 
-    def _read_archive(
-        self, key: bytes, found: dict[bytes, bytes], take: Callable[[bytes], None]
-    ) -> Sequence[Any]:
+    def _read_archive(self, key: bytes, found: dict[bytes, bytes], take: Callable[[bytes], None]) -> Sequence[Any]:
         """Read the archive stored at `key` in etcd, call `take` with each block, and return the archive's metadata."""
         archive = Archive(key, self._keyring)
         archive.take(found.get(key, b""))

@@ -67,13 +67,13 @@ SLACK_MS: Final = 60_000
 """A safety margin for clock skew, and for id windows, which are rounded up to whole units of up to 10 seconds."""
 
 UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
-"""The cluster name that a directory carries until its restore is complete, so that no member can start with partial data."""
+"""
+The cluster name that a directory carries until its restore is complete, so that no member can start with partial data.
+"""
 
 
 def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
-    return SegmentStorage(
-        PosixFileSystem(), directory, node_id=node, cluster_name=cluster, new_disk_id=os.urandom(16)
-    )
+    return SegmentStorage(PosixFileSystem(), directory, node_id=node, cluster_name=cluster, new_disk_id=os.urandom(16))
 
 
 def restore(
@@ -146,9 +146,7 @@ def _by_shard(pieces: Iterable[bytes]) -> Iterator[tuple[int, Iterator[bytes]]]:
     return groupby(pieces, shard_of_piece)
 
 
-def repair(
-    storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0
-) -> None:
+def repair(storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     """
     Turn this member into the only member of a new cluster, using the state returned by `load_directory`.
 
@@ -170,7 +168,9 @@ def repair(
 
 
 def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine, list[SavedState]]:
-    """Read a backup, append its events to `events`, and return its state machine and the contents of its eventual maps."""
+    """
+    Read a backup, append its events to `events`, and return its state machine and the contents of its eventual maps.
+    """
     machine = Machine(events=events)
     sink = machine.begin_restore()
     states: list[SavedState] = []
@@ -181,9 +181,7 @@ def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine,
         elif kind == Piece.EVENTS:
             events.append(*fields)
         elif kind == Piece.EVENTUAL:
-            states += [
-                (id, key, number, state) for number, (id, key, state) in enumerate(fields[0], len(states) + 1)
-            ]
+            states += [(id, key, number, state) for number, (id, key, state) in enumerate(fields[0], len(states) + 1)]
     sink.finish()
     events.resume(*sink.events())
     return machine, states
@@ -203,9 +201,7 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
     if group is None or not (group.snapshot or group.entries):
         raise UsageError("this member has no data. Repair another survivor, or use `coordlib restore`")
     events = storage.events(number)
-    machine = Machine(
-        events=events, initial_members=tuple((name, "", disk) for name, disk in found.identity.disks)
-    )
+    machine = Machine(events=events, initial_members=tuple((name, "", disk) for name, disk in found.identity.disks))
     if group.snapshot is not None:
         sink = machine.begin_restore()
         for data in DiskAgent(storage, number).read_snapshot():
@@ -260,13 +256,12 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
 def check_clock(date_ms: int, now_ms: int, not_before_ms: int) -> None:
     if max(now_ms, not_before_ms) + SLACK_MS < max(date_ms, DEFAULT_EPOCH_MS):
         raise UsageError(
-            "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. Set "
-            "the clock. If the clocks of the original were ahead, give their latest time as --not-before"
+            "the clock of this machine is behind the last write, so tokens and ids could repeat. Nothing was changed. "
+            "Set the clock. If the clocks of the original were ahead, give their latest time as --not-before"
         )
     if not_before_ms > max(now_ms, date_ms) + SKIP_MS_MAX // 2:
         raise UsageError(
-            "--not-before is more than half a year ahead. Nothing was changed. Check that you used the "
-            "right unit"
+            "--not-before is more than half a year ahead. Nothing was changed. Check that you used the right unit"
         )
 
 

@@ -33,7 +33,11 @@ from coordlib.wire.messages import LogLine
 __all__ = ["Server", "driver_maker", "main"]
 
 LINGER_MS: Final = 5000
-"""How long a member keeps running after its last application process is killed. Web servers soon replace their workers."""
+"""
+How long a member keeps running after its last application process is killed.
+
+Web servers soon replace their workers.
+"""
 
 POLL_SECONDS: Final = 0.1
 READ_DIRECTORY_MS: Final = 1000
@@ -89,9 +93,7 @@ class Server:
         linger_ms: How long to keep running after the last application process is killed.
     """
 
-    def __init__(
-        self, settings: MemberSettings, version: MemberVersion, lock: PosixLock, make: DriverMaker
-    ) -> None:
+    def __init__(self, settings: MemberSettings, version: MemberVersion, lock: PosixLock, make: DriverMaker) -> None:
         self.driver = make(settings, lock)
         self._lock = lock
         lock.is_kept = True  # otherwise the storage would release it before the exit is recorded
@@ -147,9 +149,7 @@ class Server:
         run = replace(self._directory.read_run(), is_running=False, problem=str(error or ""))
         if error is not None:
             # A port or disk space may soon be available again, but corruption, removal and bugs are permanent.
-            run.is_final = not isinstance(error, StorageFailed) and (
-                driver.has_opened or isinstance(error, FatalError)
-            )
+            run.is_final = not isinstance(error, StorageFailed) and (driver.has_opened or isinstance(error, FatalError))
             if isinstance(error, StartError | ConfigError) and not driver.has_opened:
                 with contextlib.suppress(OSError):  # its cluster objects have detached
                     self._directory.mark_failed(self._version)
@@ -176,9 +176,7 @@ class _LogForwarder(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         text = self.format(record)[:LOG_TEXT_MAX].encode(errors="replace").decode()
         fields = {
-            name: value
-            if isinstance(value, int)
-            else str(value)[:LOG_FIELD_MAX].encode(errors="replace").decode()
+            name: value if isinstance(value, int) else str(value)[:LOG_FIELD_MAX].encode(errors="replace").decode()
             for name, value in vars(record).items()
             if name not in self._standard
         }
@@ -201,9 +199,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     given = json.loads(sys.stdin.buffer.readline())
     settings = _decode(given["settings"])
-    server = Server(
-        settings, MemberVersion(**given["version"]), PosixLock(given["lock"]), driver_maker(settings)
-    )
+    server = Server(settings, MemberVersion(**given["version"]), PosixLock(given["lock"]), driver_maker(settings))
     logging.basicConfig(handlers=[_LogForwarder(server.driver)], format="%(message)s")
     log.setLevel(logging.INFO)
     server.driver.begin()

@@ -198,7 +198,9 @@ class Formation:
         self._enter(self._random_bytes(16), tuple(disks.items()), "formed a new cluster")
 
     def _may_back(self, candidate: str) -> bool:
-        """Return True if this node may vote for `candidate` to form the cluster, given any vote that it has already cast."""
+        """
+        Return True if this node may vote for `candidate` to form the cluster, given any vote that it has already cast.
+        """
         backed = self._disk.identity.backs
         if backed == self._disk.identity.node_id:
             return candidate < backed  # only to a lower name, so that one candidate always remains
@@ -229,10 +231,7 @@ class Formation:
         """
         self._disk.change(cluster_uuid=cluster_uuid, disks=disks, backs="")
         self._out.log(
-            logging.INFO,
-            "cluster.formed",
-            f"{how}: id {cluster_uuid.hex()[:12]}",
-            cluster_uuid=cluster_uuid.hex(),
+            logging.INFO, "cluster.formed", f"{how}: id {cluster_uuid.hex()[:12]}", cluster_uuid=cluster_uuid.hex()
         )
 
     # -- status
@@ -266,9 +265,7 @@ class Formation:
             return [self._refusal.message]
         if node_id not in membership.records:
             endpoint = membership.configured[node_id]
-            return [
-                f"{node_id!r} is not a member of the cluster: run `coordlib members add {node_id}={endpoint}`"
-            ]
+            return [f"{node_id!r} is not a member of the cluster: run `coordlib members add {node_id}={endpoint}`"]
         if membership.cluster_uuid:
             return ["the leader has not recorded this disk yet: see `coordlib members list`"]
         digest = self._peers.membership.digest
@@ -291,8 +288,8 @@ class Formation:
                 backers.setdefault(candidate, []).append(repr(name))
         return [
             f"member {candidate!r} cannot be reached from here. It may have formed the cluster, backed by "
-            f"{' and '.join(names)}: start it. Only if its disk is lost and no member belongs to a cluster, start it on an "
-            "empty directory, with all members running and none with bootstrap=True"
+            f"{' and '.join(names)}: start it. Only if its disk is lost and no member belongs to a cluster, start it "
+            "on an empty directory, with all members running and none with bootstrap=True"
             for candidate, names in backers.items()
         ]
 

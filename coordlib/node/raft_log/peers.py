@@ -107,11 +107,7 @@ class Peers:
         """
         membership, links = self.membership, self._out.links
         records = membership.records
-        gone = [
-            name
-            for name, peer in self.known.items()
-            if name not in records or records[name].since != peer.since
-        ]
+        gone = [name for name, peer in self.known.items() if name not in records or records[name].since != peer.since]
         for name in gone:
             del self.known[name]
             links[name] = Redirect("", is_new_member=True)
@@ -136,10 +132,7 @@ class Peers:
     def take_member_list(self, member_list: MemberList) -> bool:
         """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
         membership = self.membership
-        if not member_list.cluster_uuid or self.disk.identity.cluster_uuid not in (
-            b"",
-            member_list.cluster_uuid,
-        ):
+        if not member_list.cluster_uuid or self.disk.identity.cluster_uuid not in (b"", member_list.cluster_uuid):
             return False
         membership.learn_cluster(member_list.cluster_uuid, member_list.founders)
         if member_list.cluster_uuid != membership.cluster_uuid:
@@ -229,7 +222,11 @@ class Peers:
     # -- what peers announce
 
     def record_announcement(self, name: str, announce: Announce) -> bool:
-        """Record a peer's announcement. Return False if both nodes are forming a cluster but have different member lists."""
+        """
+        Record a peer's announcement.
+
+        Return False if both nodes are forming a cluster but have different member lists.
+        """
         peer = self.known[name]
         peer.announce = announce
         peer.is_trusted = False
@@ -248,7 +245,9 @@ class Peers:
         return False
 
     def compare_position(self, name: str, announce: Announce) -> None:
-        """Check whether a peer's log is now shorter than what it had acknowledged, and mark the peer as behind if so."""
+        """
+        Check whether a peer's log is now shorter than what it had acknowledged, and mark the peer as behind if so.
+        """
         peer = self.known[name]
         term, index = peer.acknowledged
         # Nothing that the current run has acknowledged can be lost, so in that case the announcement is just late.
@@ -291,14 +290,12 @@ class Peers:
             peer.is_trusted = announce.cluster_uuid != b""
         if announce.cluster_uuid:
             return None
-        return (
-            self.membership.member_list
-            if self.membership.version
-            else Form(identity.cluster_uuid, identity.disks)
-        )
+        return self.membership.member_list if self.membership.version else Form(identity.cluster_uuid, identity.disks)
 
     def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
-        """Return True unless the peer `name` belongs to a different cluster, in which case log an error and return False."""
+        """
+        Return True unless the peer `name` belongs to a different cluster, in which case log an error and return False.
+        """
         peer, own = self.known[name], self.disk.identity.cluster_uuid
         if not own or cluster_uuid in (b"", own):
             return True

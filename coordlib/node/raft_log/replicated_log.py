@@ -27,12 +27,7 @@ from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.effects import OWN, CompactLog, Effects
 from coordlib.node.raft_log.configuration import ConfigurationEntry
 from coordlib.node.raft_log.peers import Peers
-from coordlib.node.raft_log.transfer import (
-    CHUNKS_IN_FLIGHT_MAX,
-    SnapshotReceiver,
-    SnapshotSaver,
-    SnapshotSenders,
-)
+from coordlib.node.raft_log.transfer import CHUNKS_IN_FLIGHT_MAX, SnapshotReceiver, SnapshotSaver, SnapshotSenders
 from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import (
     AppendReply,
@@ -152,7 +147,8 @@ class ReplicatedLog:
         self.confirm_read = raft.request_read
 
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
-        # One chunk of the snapshot is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
+        # One chunk of the snapshot is saved in each turn, so that input is not kept waiting. See also
+        # `continue_saving`.
         self._is_piece_due = False
         # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
@@ -280,7 +276,9 @@ class ReplicatedLog:
     # -- reports from the disk
 
     def persisted(self) -> None:
-        """Send the messages and release the committed entries that were waiting for the last write to become durable."""
+        """
+        Send the messages and release the committed entries that were waiting for the last write to become durable.
+        """
         ready = self._ready
         assert ready is not None
         for receiver, message in self.raft.persisted(ready):
@@ -362,7 +360,11 @@ class ReplicatedLog:
         self._peers.announce_to_all(only_unheard=not is_lost)
 
     def receive(self, name: str, message: Any, now: int) -> bool:
-        """Handle a log message from the member `name`. Return False if it was ignored because the sender is not trusted."""
+        """
+        Handle a log message from the member `name`.
+
+        Return False if it was ignored because the sender is not trusted.
+        """
         kind = type(message)
         peer = self._peers.known[name]
         if kind is Announce:
@@ -379,9 +381,7 @@ class ReplicatedLog:
                 self._out.send(name, ack)
         elif kind is SnapshotAck:
             self._senders.acknowledged(name, message, now)
-        elif (
-            peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since)
-        ):
+        elif peer.since and kind in (AppendReply, HeartbeatReply, VoteReply) and self._is_namesake(peer.since):
             return False
         else:
             if kind is AppendReply:
@@ -435,7 +435,9 @@ class ReplicatedLog:
             self._take_members()
 
     def _bar_until(self, remembered: tuple[int, int]) -> None:
-        """Stop this member from voting until its log reaches the position `remembered`, because its disk has lost data."""
+        """
+        Stop this member from voting until its log reaches the position `remembered`, because its disk has lost data.
+        """
         raft = self.raft
         raft.bar_until(*remembered)
         if raft.is_barred and not self._was_barred:
@@ -475,12 +477,7 @@ class ReplicatedLog:
         peers.record_members()
         for name, peer in peers.known.items():
             announce, disk_id = peer.announce, peers.membership.disks.get(name)
-            if (
-                peer.is_formed
-                and not peer.is_trusted
-                and announce is not None
-                and announce.disk_id == disk_id
-            ):
+            if peer.is_formed and not peer.is_trusted and announce is not None and announce.disk_id == disk_id:
                 self._take_announcement(name, announce, is_repeated=True)
 
     # -- status

@@ -68,11 +68,19 @@ def _status(process: Process) -> dict[str, Any]:
 
 
 class SimulationFailed(AssertionError):
-    """Raised when an application or the simulation itself fails. The message includes the seed and the simulated time."""
+    """
+    Raised when an application or the simulation itself fails.
+
+    The message includes the seed and the simulated time.
+    """
 
 
 class Application:
-    """An application running in a simulation, as returned by `Simulation.start`. It persists across process restarts."""
+    """
+    An application running in a simulation, as returned by `Simulation.start`.
+
+    It persists across process restarts.
+    """
 
     def __init__(
         self,
@@ -184,9 +192,7 @@ class SimulatedDriver:
     def _members(self) -> list[Process]:
         """Return a list containing the member that is running on this host, or an empty list if there is none."""
         process = self._process
-        return [
-            other for other in process.world.on_host(process.host) if other is not process and other.is_up
-        ]
+        return [other for other in process.world.on_host(process.host) if other is not process and other.is_up]
 
     def add_listener(self, listener: SessionListener) -> None:
         self._process.add_listener(listener)
@@ -421,9 +427,7 @@ class Simulation:
         log.removeFilter(_reject)
         self._surroundings.close()
         if failure is None and left and error is None:
-            failure = self._failure(
-                f"these threads catch every exception and could not be stopped: {', '.join(left)}"
-            )
+            failure = self._failure(f"these threads catch every exception and could not be stopped: {', '.join(left)}")
         if failure is not None:
             raise failure
 
@@ -447,11 +451,7 @@ class Simulation:
     # -- applications
 
     def start(
-        self,
-        name: str,
-        main: Callable[..., Any],
-        *arguments: Any,
-        restart_on: tuple[type[BaseException], ...] = (),
+        self, name: str, main: Callable[..., Any], *arguments: Any, restart_on: tuple[type[BaseException], ...] = ()
     ) -> Application:
         """
         Run `main(cluster, *arguments)` in a new process on the host `name`.
@@ -460,7 +460,8 @@ class Simulation:
 
         `main` receives a started `AsyncCluster` if it is a coroutine function, and a started `Cluster` otherwise. If
         the process crashes and restarts before `main` has returned, `main` is called again with a new cluster object.
-        Objects that are shared between processes, such as globals and arguments, represent the world outside the cluster.
+        Objects that are shared between processes, such as globals and arguments, represent the world outside the
+        cluster.
 
         Args:
             restart_on: Exception types that, when raised by `main`, cause the process to be restarted a second later,
@@ -512,9 +513,7 @@ class Simulation:
         """
         if not self._run(seconds, condition):
             what = getattr(condition, "__name__", "") or repr(condition)
-            raise self._failure(
-                f"the condition ({what}) did not become true within {seconds:g} simulated seconds"
-            )
+            raise self._failure(f"the condition ({what}) did not become true within {seconds:g} simulated seconds")
 
     def after(self, seconds: float, action: Callable[[], Any]) -> None:
         """Schedule `action` to be called after `seconds` of simulated time, for example to inject a fault."""
@@ -524,9 +523,7 @@ class Simulation:
         self._check_entered()
         scheduler = self._scheduler
         if scheduler.is_running or scheduler.thread() is not None:
-            raise UsageError(
-                "time is already passing; to wait in an application, use time.sleep() or asyncio.sleep()"
-            )
+            raise UsageError("time is already passing; to wait in an application, use time.sleep() or asyncio.sleep()")
         fatal = self.world.fatal
         scheduler.is_running = True
         try:
@@ -663,7 +660,9 @@ class Simulation:
         self.world.isolate(name)
 
     def heal(self) -> None:
-        """Clear all current and scheduled faults, and restart stopped processes, except those that closed their own node."""
+        """
+        Clear all current and scheduled faults, and restart stopped processes, except those that closed their own node.
+        """
         self._check_entered()
         self._injector.heal()
         for name, process in list(self.world.processes.items()):
@@ -679,7 +678,11 @@ class Simulation:
         return Counter(self._injector.applied)
 
     def digest(self) -> str:
-        """Return a checksum of all random choices and thread switches so far. Identical runs have identical checksums."""
+        """
+        Return a checksum of all random choices and thread switches so far.
+
+        Identical runs have identical checksums.
+        """
         hash = blake2b(self._scheduler.digest() + self.world.choices.digest(), digest_size=16)
         hash.update(b"%d" % self.world.now)
         return hash.hexdigest()
@@ -694,9 +697,7 @@ class Summary:
     faults: Counter[str] = field(default_factory=Counter)
 
 
-def simulate(
-    scenario: Callable[[Simulation], Any], *, seeds: Iterable[int] = range(50), **options: Any
-) -> Summary:
+def simulate(scenario: Callable[[Simulation], Any], *, seeds: Iterable[int] = range(50), **options: Any) -> Summary:
     """
     Run a scenario once for each seed, each time in a new simulation, and stop at the first failure.
 

@@ -54,20 +54,13 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     # the network
     "isolate_leader": _Kind("the leader's host is cut off from all others", 700, 8000, 2),
     "isolate_member": _Kind("a member's host is cut off from all others", 200, 15_000, 2),
-    "mute_leader": _Kind(
-        "the leader receives messages from the other members, but cannot send any", 700, 8000, 2
-    ),
+    "mute_leader": _Kind("the leader receives messages from the other members, but cannot send any", 700, 8000, 2),
     "deafen_leader": _Kind("the leader sends messages to the other members, but receives none", 700, 8000, 2),
     "mute_leaders": _Kind(
-        "each new leader cannot send messages to the other members, until the next one is elected",
-        3000,
-        12_000,
-        3,
+        "each new leader cannot send messages to the other members, until the next one is elected", 3000, 12_000, 3
     ),
     "cut_pair": _Kind("the hosts of two members are cut off from each other", 200, 15_000, 2),
-    "cut_link": _Kind(
-        "two members are cut off from each other, but their applications are not", 200, 15_000, 2
-    ),
+    "cut_link": _Kind("two members are cut off from each other, but their applications are not", 200, 15_000, 2),
     "silent_link": _Kind(
         "nothing arrives between the hosts of two members, and the connections stay open", 200, 15_000, 2
     ),
@@ -79,12 +72,8 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     "cut_client": _Kind(
         "an application is cut off from some members, perhaps from that of its host", 200, 15_000, 1, 1
     ),
-    "flapping": _Kind(
-        "a connection between two members is cut and restored again and again", 1000, 10_000, 2
-    ),
-    "hold": _Kind(
-        "the messages from one member to another are held back, then all arrive at once", 100, 60_000, 2
-    ),
+    "flapping": _Kind("a connection between two members is cut and restored again and again", 1000, 10_000, 2),
+    "hold": _Kind("the messages from one member to another are held back, then all arrive at once", 100, 60_000, 2),
     "hold_leader": _Kind("all messages of the leader are held back, then all arrive at once", 400, 10_000, 2),
     "reset": _Kind("one connection is lost", 0, 0),
     "reset_all": _Kind("a process loses all its connections", 0, 0),
@@ -97,9 +86,7 @@ FAULT_KINDS: Final[dict[str, _Kind]] = {
     "crash_at_start": _Kind("a member's machine loses power again during recovery", 50, 2000),
     "crash_all": _Kind("all machines lose power", 50, 4000),
     "kill_all": _Kind("all members are killed", 50, 4000),
-    "leave": _Kind(
-        "a member is closed cleanly, mostly with its application; a leader hands over first", 50, 4000
-    ),
+    "leave": _Kind("a member is closed cleanly, mostly with its application; a leader hands over first", 50, 4000),
     "hand_over_leader": _Kind("the leader transfers the leadership to another member", 0, 0, 2),
     "return_leader": _Kind(
         "another member leads for a while, then the first one again, which gets late replies of its first term",
@@ -197,19 +184,13 @@ LEADER_KINDS: Final = tuple(kind for kind in FAULT_KINDS if kind.endswith("_lead
 
 
 def draw_faults(
-    stream: RandomStream,
-    *,
-    members: int,
-    clients: int,
-    from_ms: int,
-    to_ms: int,
-    kinds: Collection[str] | None = None,
+    stream: RandomStream, *, members: int, clients: int, from_ms: int, to_ms: int, kinds: Collection[str] | None = None
 ) -> tuple[Fault, ...]:
     """
     Generate a random schedule of faults between `from_ms` and `to_ms`.
 
-    It uses a random subset of the fault kinds, plus enough leader faults to force several elections. The plan contains at least
-    12 faults per minute.
+    It uses a random subset of the fault kinds, plus enough leader faults to force several elections. The plan contains
+    at least 12 faults per minute.
 
     Args:
         kinds: The kinds to choose from, or None for all of them.
@@ -217,9 +198,7 @@ def draw_faults(
     allowed = [
         kind
         for kind, is_for in FAULT_KINDS.items()
-        if members >= is_for.members_min
-        and clients >= is_for.clients_min
-        and (kinds is None or kind in kinds)
+        if members >= is_for.members_min and clients >= is_for.clients_min and (kinds is None or kind in kinds)
     ]
     if not allowed or to_ms <= from_ms:
         return ()

@@ -138,9 +138,7 @@ class FaultInjector:
     def _later(self, delay_ms: int, action: Callable[..., Any], *arguments: Any) -> None:
         self._at(self.world.now + delay_ms, action, *arguments)
 
-    def _run_unless_repaired(
-        self, epoch: int, action: Callable[..., Any], arguments: tuple[Any, ...]
-    ) -> None:
+    def _run_unless_repaired(self, epoch: int, action: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         if epoch == self._epoch:
             action(*arguments)
 
@@ -250,8 +248,8 @@ class FaultInjector:
         """
         Clear all current and scheduled faults, and restart stopped processes.
 
-        The members in `keep_dead` stay unavailable until the next `heal`. Half of them are crashed, and the others are cut off
-        from the network.
+        The members in `keep_dead` stay unavailable until the next `heal`. Half of them are crashed, and the others are
+        cut off from the network.
         """
         world = self.world
         self._epoch += 1
@@ -328,7 +326,8 @@ class FaultInjector:
         Return True if every other member has all the data that this member's disk could lose.
 
         In that case every majority has the data too. The member's vote can also be lost safely: all the others have
-        reached a term in which it has entries from the leader, so there can be no further election in that term or earlier.
+        reached a term in which it has entries from the leader, so there can be no further election in that term or
+        earlier.
         """
         raft = member.raft
         if raft is None or raft.log.last_term != raft.term:
@@ -357,9 +356,7 @@ class FaultInjector:
     def _isolate(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
         return self._cut(fault, self.world.pairs_around(target.name))
 
-    def _isolate_member(
-        self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None
-    ) -> bool:
+    def _isolate_member(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
         member = target or self._some_member(chance)
         return member is not None and self._isolate(fault, chance, member)
 
@@ -444,9 +441,7 @@ class FaultInjector:
 
     def _random_graph(self, fault: Fault, chance: RandomStream) -> bool:
         names = list(self.world.members)
-        pairs = [
-            (a, b) for a in names for b in names if a != b and chance.random() < 0.1 + fault.strength / 2
-        ]
+        pairs = [(a, b) for a in names for b in names if a != b and chance.random() < 0.1 + fault.strength / 2]
         return self._cut(fault, pairs)
 
     def _cut_client(self, fault: Fault, chance: RandomStream) -> bool:
@@ -456,9 +451,7 @@ class FaultInjector:
         client = chance.choice(clients).name
         names = chance.sample(list(self.world.members), chance.randint(1, len(self.world.members)))
         way = chance.randrange(3)
-        pairs = [(client, name) for name in names if way != 1] + [
-            (name, client) for name in names if way != 0
-        ]
+        pairs = [(client, name) for name in names if way != 1] + [(name, client) for name in names if way != 0]
         return self._cut(fault, pairs)
 
     def _flapping(self, fault: Fault, chance: RandomStream) -> bool:
@@ -482,7 +475,11 @@ class FaultInjector:
     def _end_block(
         self, take_back: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
     ) -> None:
-        """Unblock `pairs` with `take_back`. Increment the counter `mark` if at least `frames_min` delayed frames arrive."""
+        """
+        Unblock `pairs` with `take_back`.
+
+        Increment the counter `mark` if at least `frames_min` delayed frames arrive.
+        """
         before = self._frames_held(pairs)
         take_back(pairs)
         if mark and before - self._frames_held(pairs) >= frames_min:
@@ -742,7 +739,9 @@ class FaultInjector:
         return True
 
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
-        """Increment the coverage counter `step_wall_told` once the leader detects the jump in this process's wall clock."""
+        """
+        Increment the coverage counter `step_wall_told` once the leader detects the jump in this process's wall clock.
+        """
         leader = self.world.leader
         if leader is not None and leader.service.term and process.is_up:
             measured = leader.service.log_clock._walls.get(process.name)
@@ -770,7 +769,9 @@ class FaultInjector:
         return True
 
     def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
-        """Increment the coverage counter `drift_felt` once the process's clock has measurably drifted from simulated time."""
+        """
+        Increment the coverage counter `drift_felt` once the process's clock has measurably drifted from simulated time.
+        """
         passed, measured = process.turned_at_ms - since_ms, process.turn_clock_ms - shown_ms
         if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
             self._hit("drift_felt")
@@ -784,9 +785,7 @@ class FaultInjector:
         self._back_ms[member.name] = fault.duration_ms
         self.world.expect(member.name, StorageFailed, *more)
 
-    def _fails(
-        self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None
-    ) -> bool:
+    def _fails(self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None) -> bool:
         member = target or self._some_member(chance)
         if member is not None and member.name not in self._damaged_disks:
             self._expect_failure(fault, member)
@@ -833,9 +832,7 @@ class FaultInjector:
         self._later(fault.duration_ms, self._end_slowness, member)
         return True
 
-    def _damage(
-        self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]
-    ) -> None:
+    def _damage(self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]) -> None:
         path = chance.choice(paths)
         content = bytearray(disk.content(path))
         used = len(content.rstrip(b"\0")) or len(content)
@@ -872,9 +869,7 @@ class FaultInjector:
         self._damaged_disks[name] = fault.kind
         member.kill()
         # Not all events are read on startup, so damage to them is left to `latent_rot`.
-        paths = [
-            path for path in disk.paths() if not path.endswith(("/lock", ".events")) and disk.content(path)
-        ]
+        paths = [path for path in disk.paths() if not path.endswith(("/lock", ".events")) and disk.content(path)]
         self._damage(fault, chance, disk, paths)
 
     def _latent_rot(self, fault: Fault, chance: RandomStream) -> bool:
@@ -958,9 +953,7 @@ class FaultInjector:
             self._later(fault.duration_ms, self._attempt_copy, fault, member, copy, COPY_ATTEMPTS)
         return False
 
-    def _attempt_copy(
-        self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int
-    ) -> None:
+    def _attempt_copy(self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int) -> None:
         name = member.name
         if not member.is_up or name in self._damaged_disks or name in self._own_disks:
             return

@@ -50,9 +50,7 @@ class _Future(asyncio.Future[T]):
 class _ThreadPerCall(concurrent.futures.Executor):
     """An executor that starts a new thread for each call, so that its behaviour does not depend on the CPU count."""
 
-    def submit(
-        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
-    ) -> concurrent.futures.Future[T]:
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
         def run() -> None:
@@ -174,9 +172,7 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         """Stop all unfinished tasks wherever they are suspended, as if the process had been killed."""
         with warnings.catch_warnings():
             # Coroutines that the tasks would have awaited next.
-            warnings.filterwarnings(
-                "ignore", message="coroutine .* was never awaited", category=RuntimeWarning
-            )
+            warnings.filterwarnings("ignore", message="coroutine .* was never awaited", category=RuntimeWarning)
             for task in list(self._unfinished):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
                 coroutine = task.get_coro()
@@ -202,8 +198,8 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
 def _refusal(name: str) -> Callable[..., Any]:
     def refuse(self: SimulatedEventLoop, *_: Any, **__: Any) -> NoReturn:
         raise NotSimulated(
-            f"{name}() is not possible in a simulated application, because it would leave the simulation. Replace it by "
-            "code that takes simulated time, for example `await asyncio.sleep()`."
+            f"{name}() is not possible in a simulated application, because it would leave the simulation. Replace it "
+            "by code that takes simulated time, for example `await asyncio.sleep()`."
         )
 
     refuse.__name__ = name

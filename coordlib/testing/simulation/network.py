@@ -6,9 +6,9 @@ new wire. Frames on one wire arrive in order. When a wire breaks, its frames are
 busy receiver had read an old socket after a new one. Duplication, replay and corruption occur below the encryption
 layer, which must detect them.
 
-`Network` schedules events and tracks which processes cannot reach each other (`Network.blocked`). A *cut* blocks traffic until
-the connections time out, whereas a *hold* only delays it. In both, a member's name refers to its whole host, meaning both the
-member and its application.
+`Network` schedules events and tracks which processes cannot reach each other (`Network.blocked`). A *cut* blocks
+traffic until the connections time out, whereas a *hold* only delays it. In both, a member's name refers to its whole
+host, meaning both the member and its application.
 """
 
 from __future__ import annotations
@@ -28,13 +28,7 @@ from coordlib.machine.limits import Limits
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import Choices, RandomStream
-from coordlib.testing.simulation.surroundings import (
-    QUANTILES,
-    ClockProfile,
-    DiskProfile,
-    NetworkProfile,
-    quantiles,
-)
+from coordlib.testing.simulation.surroundings import QUANTILES, ClockProfile, DiskProfile, NetworkProfile, quantiles
 from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.channel import ChannelIdentity, Initiator
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -193,7 +187,11 @@ class SimulatedTransport:
             wire.link.dialer.reset(wire.link)
 
     def close(self, *, is_silent: bool = False) -> None:
-        """Close all of a stopped process's connections. Peers notice promptly, or only after a timeout if `is_silent`."""
+        """
+        Close all of a stopped process's connections.
+
+        Peers notice promptly, or only after a timeout if `is_silent`.
+        """
         world = self.world
         for endpoint in [e for e, transport in world.listeners.items() if transport is self]:
             del world.listeners[endpoint]
@@ -417,11 +415,7 @@ class Network:
         """Set the network and disk profiles to use from now on."""
         self.network, self.disk = network, disk
         self.delays = quantiles(
-            network.delay_ms_min,
-            network.delay_ms_mean,
-            network.delay_ms_max,
-            network.slow_chance,
-            network.slow_ms_max,
+            network.delay_ms_min, network.delay_ms_mean, network.delay_ms_max, network.slow_chance, network.slow_ms_max
         )
         self.write_delays = quantiles(
             disk.write_ms_min, disk.write_ms_mean, disk.write_ms_max, disk.slow_chance, disk.slow_ms_max
@@ -476,8 +470,7 @@ class Network:
                 break
             if left <= 0:
                 raise Violation(
-                    "no progress",
-                    f"more than {AT_ONCE_MAX} events at one moment, the last ones: {', '.join(last)}",
+                    "no progress", f"more than {AT_ONCE_MAX} events at one moment, the last ones: {', '.join(last)}"
                 )
         self.now = max(self.now, end)
         return until is None or until()
@@ -550,7 +543,9 @@ class Network:
         self.blocked.update(self.holds)
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
-        """Undo one call to `hold_all` for each (source, destination) pair, and deliver the messages that this unblocks."""
+        """
+        Undo one call to `hold_all` for each (source, destination) pair, and deliver the messages that this unblocks.
+        """
         self._undo(self.holds, self._of_processes(pairs))
 
     def isolate(self, name: str) -> None:

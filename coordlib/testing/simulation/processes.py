@@ -86,16 +86,11 @@ class RunningOperation:
     """
     An API operation that is running in a simulated process. Either `result` or `error` is set when it finishes.
 
-    This replaces `coordlib.operations.request.run`. Instead of blocking a thread, the operation is resumed whenever one of its
-    requests completes.
+    This replaces `coordlib.operations.request.run`. Instead of blocking a thread, the operation is resumed whenever one
+    of its requests completes.
     """
 
-    def __init__(
-        self,
-        process: ClientProcess,
-        generator: Generator[Any, Any, Any],
-        done: Callable[[], None] | None,
-    ):
+    def __init__(self, process: ClientProcess, generator: Generator[Any, Any, Any], done: Callable[[], None] | None):
         self.process = process
         self.result: Any = None
         self.error: CoordError | CancelledError | None = None
@@ -124,7 +119,8 @@ class RunningOperation:
         """
         Cancel the operation, simulating a cancelled task or Ctrl-C. Do nothing if it has already finished.
 
-        The operation fails with CancelledError once its `with` blocks have exited, unless it catches the error and continues.
+        The operation fails with CancelledError once its `with` blocks have exited, unless it catches the error and
+        continues.
         """
         if not self.is_done:
             self.request = None
@@ -140,9 +136,7 @@ class RunningOperation:
                 outcomes = self._outcomes
                 self._advance(lambda: self._generator.send(outcomes))
         elif request is self.request:  # else it was cancelled
-            self._advance(
-                lambda: self._generator.send(reply) if error is None else self._generator.throw(error)
-            )
+            self._advance(lambda: self._generator.send(reply) if error is None else self._generator.throw(error))
 
     def _advance(self, advance: Callable[[], Any]) -> None:
         process = self.process
@@ -180,7 +174,9 @@ class RunningOperation:
             self.process.submit(step)
 
     def _do(self, step: Do) -> Any:
-        """Run the application's I/O for a `Do` step, which takes no simulated time, and return the operation's next step."""
+        """
+        Run the application's I/O for a `Do` step, which takes no simulated time, and return the operation's next step.
+        """
         try:
             result = step.run()
         except Exception as error:
@@ -352,13 +348,7 @@ class SimulatedProcess(BaseDriver[Any]):
     def _make_links(self, kernel: Any, cluster: str, disk_id: bytes = b"") -> Links:
         identity = ChannelIdentity(cluster, self.host, self.incarnation, bool(disk_id), disk_id)
         make = Links if self.world.is_sealed else PlainLinks
-        links = make(
-            self.transport,
-            cluster_keys(),
-            identity,
-            kernel,
-            random_bytes=self.chance.randbytes,
-        )
+        links = make(self.transport, cluster_keys(), identity, kernel, random_bytes=self.chance.randbytes)
         if self.observer is not None and disk_id:
             links.on_send = partial(self.observer.sending, self)
         return links
@@ -374,9 +364,7 @@ class SimulatedProcess(BaseDriver[Any]):
         if self._is_ready or self.is_paused or not self.is_up:
             return
         if self._busy_until > self.world.now:
-            self._set_due(
-                min(self._due, self._busy_until) if self._due > self.world.now else self._busy_until
-            )
+            self._set_due(min(self._due, self._busy_until) if self._due > self.world.now else self._busy_until)
         else:
             self._is_ready = True
             self.world.ready.append(self)
@@ -471,7 +459,11 @@ class SimulatedProcess(BaseDriver[Any]):
         self.world.let_through()
 
     def end(self, *, is_silent: bool = False) -> None:
-        """Stop the process immediately. If `is_silent` is true, its peers notice only when their connections time out."""
+        """
+        Stop the process immediately.
+
+        If `is_silent` is true, its peers notice only when their connections time out.
+        """
         if not self.is_up:
             return
         self.is_up = False
@@ -567,7 +559,11 @@ class _ProcessWatcher:
 
 
 class MemberProcess(SimulatedProcess, MemberDriver):
-    """A simulated member process, which uses the real driver's code for disk and network I/O. Its disk survives restarts."""
+    """
+    A simulated member process, which uses the real driver's code for disk and network I/O.
+
+    Its disk survives restarts.
+    """
 
     def __init__(
         self,
@@ -701,7 +697,11 @@ class MemberProcess(SimulatedProcess, MemberDriver):
         self.fs.crash_at = self.fs.effects + chance.randint(0, effects)
 
     def crash(self) -> None:
-        """Simulate a power failure, which also stops the host's application. Unsynced data may be kept, lost or torn."""
+        """
+        Simulate a power failure, which also stops the host's application.
+
+        Unsynced data may be kept, lost or torn.
+        """
         if self.is_up:
             # Crash the disk first, because observers may read it when the process stops.
             self.fs.crash(self.world.choices.stream(f"crash:{self.name}:{self.start_number}"))

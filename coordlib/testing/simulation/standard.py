@@ -48,9 +48,7 @@ def _host() -> ThreadHost | None:
 
 
 def _refuse(what: str, instead: str) -> NoReturn:
-    raise NotSimulated(
-        f"{what} would leave the simulation, and the run would depend on more than its seed. {instead}"
-    )
+    raise NotSimulated(f"{what} would leave the simulation, and the run would depend on more than its seed. {instead}")
 
 
 # -- clocks ------------------------------------------------------------------------------------------------------
@@ -64,9 +62,7 @@ _fork: Callable[[], int] = cast(Any, getattr(os, "fork", None))
 _sleep = time.sleep
 WALL_CLOCKS: Final = {getattr(time, "CLOCK_REALTIME", None)}
 OWN_CLOCKS: Final = {
-    getattr(time, name)
-    for name in ("CLOCK_MONOTONIC", "CLOCK_MONOTONIC_RAW", "CLOCK_BOOTTIME")
-    if hasattr(time, name)
+    getattr(time, name) for name in ("CLOCK_MONOTONIC", "CLOCK_MONOTONIC_RAW", "CLOCK_BOOTTIME") if hasattr(time, name)
 }
 
 
@@ -249,7 +245,8 @@ def _refused_driver(self: BaseDriver[Any]) -> None:
     if _host() is not None:
         _refuse(
             "a real node in a simulated application",
-            "Use the cluster that the application received. For another process, start another application with sim.start().",
+            "Use the cluster that the application received. For another process, "
+            "start another application with sim.start().",
         )
     _driver_begin(self)
 
@@ -320,7 +317,11 @@ UNTOUCHED: Final = frozenset(
 
 
 class Standard:
-    """The set of standard library patches, which is active between `enter` and `leave`. Only one may be active at a time."""
+    """
+    The set of standard library patches, which is active between `enter` and `leave`.
+
+    Only one may be active at a time.
+    """
 
     def __init__(self) -> None:
         self._undo: list[tuple[dict[str, Any], str, Any, Any]] = []
@@ -336,9 +337,7 @@ class Standard:
         """
         global _active
         if _active is not None:
-            raise UsageError(
-                "another simulation is running; leave it first, because simulations cannot be nested"
-            )
+            raise UsageError("another simulation is running; leave it first, because simulations cannot be nested")
         replacements = {id(old): (old, new) for old, new in FUNCTIONS if old is not None}
         for module_name, module in list(sys.modules.items()):
             names = getattr(module, "__dict__", None)

@@ -119,8 +119,7 @@ class ClockProfile:
     def draw(cls, chance: RandomStream) -> ClockProfile:
         """Return a random clock profile that stays within a drift bound of one percent."""
         return cls(
-            rate_error_permille_max=chance.choice((0, 1, 4, 4)),
-            wall_offset_ms_max=chance.choice((0, 3000, 3_600_000)),
+            rate_error_permille_max=chance.choice((0, 1, 4, 4)), wall_offset_ms_max=chance.choice((0, 3000, 3_600_000))
         )
 
     @classmethod

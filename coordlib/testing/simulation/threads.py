@@ -113,7 +113,9 @@ class SimulatedThread:
 
 
 class ThreadScheduler:
-    """A scheduler that runs simulated threads one at a time, and lets virtual time pass only while they are all waiting."""
+    """
+    A scheduler that runs simulated threads one at a time, and lets virtual time pass only while they are all waiting.
+    """
 
     def __init__(self, world: World, *, stall_seconds: float) -> None:
         self.world = world
@@ -166,13 +168,12 @@ class ThreadScheduler:
 
     # -- the life of a thread ------------------------------------------------------------------------------------
 
-    def spawn(
-        self, host: ThreadHost, run: Callable[[], Any], real: threading.Thread | None = None
-    ) -> SimulatedThread:
+    def spawn(self, host: ThreadHost, run: Callable[[], Any], real: threading.Thread | None = None) -> SimulatedThread:
         """
         Create a simulated thread that calls `run` in the process `host`.
 
-        `real` is the `threading.Thread` to run it on, which must not have been started. By default, a new one is created.
+        `real` is the `threading.Thread` to run it on, which must not have been started. By default, a new one is
+        created.
         """
         count = self._counts[host.name] = self._counts.get(host.name, 0) + 1
         name = f"{host.name}/{count}"
@@ -215,7 +216,11 @@ class ThreadScheduler:
     # -- waiting -------------------------------------------------------------------------------------------------
 
     def wait(self, timeout_seconds: float | None, queue: dict[SimulatedThread, None] | None = None) -> bool:
-        """Block the calling simulated thread. Return True if it was woken by `wake`, or False if the timeout expired."""
+        """
+        Block the calling simulated thread.
+
+        Return True if it was woken by `wake`, or False if the timeout expired.
+        """
         thread = self.thread()
         assert thread is not None, "only a simulated thread can wait"
         if self.is_over:
@@ -226,7 +231,8 @@ class ThreadScheduler:
         if queue is not None:
             queue[thread] = None
         if timeout_seconds is not None:
-            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze time.
+            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze
+            # time.
             self._arm(thread, thread.host.clock() + max(1, math.ceil(round(timeout_seconds * 1000, 6))))
         thread.back.release()
         thread.go.acquire()
@@ -343,7 +349,8 @@ class SimulatedLock:
     """
     A `threading.Lock` for which simulated threads wait in virtual time.
 
-    Waiters acquire the lock in the order in which they asked for it. Outside a simulation, it behaves like a normal lock.
+    Waiters acquire the lock in the order in which they asked for it. Outside a simulation, it behaves like a normal
+    lock.
     """
 
     __slots__ = ("__weakref__", "_real", "_scheduler", "_waiters")

@@ -47,7 +47,8 @@ class World(Network):
         Start or restart a member, using its existing disk.
 
         Args:
-            is_damaged: True if a fault has lost or changed durable data, so that observers should relax their disk checks.
+            is_damaged: True if a fault has lost or changed durable data, so that observers should relax their disk
+                checks.
             is_impostor: True if the disk is empty or belongs to another member. Observers then check that the process
                 has no effect.
 

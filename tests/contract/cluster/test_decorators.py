@@ -79,7 +79,11 @@ def test_locked_refuses_wrong_arguments_at_once() -> None:
 
 @every_decorator
 def test_a_class_and_a_function_of_the_wrong_kind_are_refused(decorator: Any) -> None:
-    """Only the constructor would be protected. A generator would run later. A plain function would block the event loop."""
+    """
+    Only the constructor would be protected.
+
+    A generator would run later. A plain function would block the event loop.
+    """
     for cluster in (coordlib.local(), coordlib.AsyncCluster.local()):
         with pytest.raises(coordlib.UsageError, match="decorate each method"):
             decorator(cluster)(contextlib.ExitStack)

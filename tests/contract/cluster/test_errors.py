@@ -11,11 +11,7 @@ import coordlib
 from coordlib import errors
 
 ALL = sorted(
-    (
-        value
-        for value in vars(errors).values()
-        if inspect.isclass(value) and issubclass(value, coordlib.CoordError)
-    ),
+    (value for value in vars(errors).values() if inspect.isclass(value) and issubclass(value, coordlib.CoordError)),
     key=lambda cls: cls.__name__,
 )
 

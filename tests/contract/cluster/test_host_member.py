@@ -93,9 +93,7 @@ def test_grants_survive_the_death_of_the_process_that_started_the_member(
     until(lambda: has_ended(pid), seconds=4)
 
 
-def test_the_member_runs_from_the_first_handle_to_the_last(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_the_member_runs_from_the_first_handle_to_the_last(environment: dict[str, str], tmp_path: Path) -> None:
     """`ps` shows what it is, and no secret. It has no session. When the last `close()` returns, its port is free."""
     with coordlib.Cluster.from_env(environment) as first:
         pid = host_of(tmp_path / "d")
@@ -112,9 +110,7 @@ def test_the_member_runs_from_the_first_handle_to_the_last(
 
 
 @pytest.mark.slow
-def test_the_member_ends_after_its_last_handle_was_killed(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_the_member_ends_after_its_last_handle_was_killed(environment: dict[str, str], tmp_path: Path) -> None:
     with Program(HOLD, environment) as program:
         program.line()
     until(lambda: has_ended(host_of(tmp_path / "d")))
@@ -146,9 +142,7 @@ def test_a_killed_member_is_started_again(
     """Its application keeps its locks. One of the handles logs it."""
     if calls_fork_hooks:  # as gevent's `subprocess` does
         popen = partial(subprocess.Popen, preexec_fn=lambda: None)
-        monkeypatch.setattr(
-            host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": popen})
-        )
+        monkeypatch.setattr(host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": popen}))
     with coordlib.Cluster.from_env(environment) as cluster, coordlib.Cluster.from_env(environment):
         pid = host_of(tmp_path / "d")
         with cluster.lock("a", timeout=5) as grant:
@@ -262,9 +256,7 @@ def test_an_automatic_restart_forms_no_cluster(
         assert len(logged(caplog, "member.final")) == 2  # one for each
         assert not cluster._node.is_alive()
         cluster.close(timeout=0)
-    with pytest.raises(
-        coordlib.StartError, match="has lost its data"
-    ):  # its watches and ids are the old cluster's
+    with pytest.raises(coordlib.StartError, match="has lost its data"):  # its watches and ids are the old cluster's
         cluster.start()
     with coordlib.Cluster.from_env(environment) as cluster:
         cluster.map("m")["k"] = 1
@@ -360,9 +352,7 @@ def test_an_application_goes_on_while_its_member_hangs(
 
 
 @pytest.mark.slow
-def test_a_log_handler_that_hangs_delays_no_callback(
-    start_three_members: Callable[..., ThreeMembers],
-) -> None:
+def test_a_log_handler_that_hangs_delays_no_callback(start_three_members: Callable[..., ThreeMembers]) -> None:
     """The application's log file may be on the disk that hangs."""
     three_members = start_three_members(election_timeout=(0.3, 0.6))
     is_over, is_lost = threading.Event(), threading.Event()
@@ -715,9 +705,7 @@ def test_another_process_takes_over_a_service_with_a_journal(environment: dict[s
     second.close()
 
 
-def test_a_path_may_be_longer_than_the_system_allows_for_sockets(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_a_path_may_be_longer_than_the_system_allows_for_sockets(environment: dict[str, str], tmp_path: Path) -> None:
     environment["COORDLIB_DATA_DIR"] = str(tmp_path / ("x" * 120))
     with coordlib.Cluster.from_env(environment) as host, coordlib.Cluster.from_env(environment) as guest:
         host.map("m")["k"] = 1
@@ -754,9 +742,7 @@ def test_the_secret_can_be_changed_one_process_after_the_other(environment: dict
             cluster.map("m")["k"] = 1
 
 
-def test_a_cluster_may_be_away_when_an_application_starts(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
+def test_a_cluster_may_be_away_when_an_application_starts(environment: dict[str, str], tmp_path: Path) -> None:
     """`start(wait=False)` returns at once. A use fails clearly after its timeout. When the others come, all is well."""
     other = add_second_member(environment, tmp_path / "n2")
     cluster = coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.3"})
@@ -774,9 +760,7 @@ def test_a_cluster_may_be_away_when_an_application_starts(
 
 
 @pytest.mark.slow
-def test_cluster_objects_that_pile_up_are_reported_and_closed_ones_are_not(
-    environment: dict[str, str],
-) -> None:
+def test_cluster_objects_that_pile_up_are_reported_and_closed_ones_are_not(environment: dict[str, str]) -> None:
     program = """
 import asyncio, logging, sys, coordlib
 logging.basicConfig(stream=sys.stdout)

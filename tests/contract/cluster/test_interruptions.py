@@ -87,9 +87,7 @@ def test_a_close_that_was_interrupted_can_be_called_again(
 
 
 @pytest.mark.timeout(100, method="thread")
-@pytest.mark.filterwarnings(
-    "ignore::pytest.PytestUnraisableExceptionWarning"
-)  # an exit in a weak reference's callback
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # an exit in a weak reference's callback
 @pytest.mark.slow
 def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
     """A real signal interrupts the start, a transaction or a lock, and its handler either exits or returns."""
@@ -148,10 +146,7 @@ def test_a_signal_handler_may_close_the_cluster_at_each_point_of_a_lock(ttl: flo
             trace = InterruptAt(nth, _is_acquiring_or_releasing, partial(close, cluster))
             sys.settrace(trace)
             try:
-                with (
-                    suppress(ClusterClosed, SessionExpired, StaleGrant, LockLost),
-                    cluster.lock("a", ttl=ttl),
-                ):
+                with suppress(ClusterClosed, SessionExpired, StaleGrant, LockLost), cluster.lock("a", ttl=ttl):
                     pass
             finally:
                 sys.settrace(before)
@@ -187,10 +182,7 @@ def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> N
         seen = member.map("views", consistency="eventual", resolve="counter")
         for line in count(1):
             with client_of(member) as client:
-                views, driver = (
-                    client.map("views", consistency="eventual", resolve="counter"),
-                    client._node.driver,
-                )
+                views, driver = (client.map("views", consistency="eventual", resolve="counter"), client._node.driver)
                 views.add(line, 10)
                 with suppress(coordlib.ClusterClosed):
                     if not interrupted(partial(views.add, line), line, client.close):
@@ -219,15 +211,17 @@ def test_what_a_signal_handler_writes_during_a_commit_is_kept(
 @pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: Path) -> None:
-    """Also if its handler only takes note of it, as that of uvicorn does. Afterwards the handler is the same as before."""
+    """
+    Also if its handler only takes note of it, as that of uvicorn does.
+
+    Afterwards the handler is the same as before.
+    """
     noted: list[int] = []
 
     def note(number: int, frame: object) -> None:
         noted.append(number)
 
-    cluster = kind(
-        "c", node="n1", members=free_endpoints(["n1", "n2"]), secret=SECRET, data_dir=tmp_path / "n1"
-    )
+    cluster = kind("c", node="n1", members=free_endpoints(["n1", "n2"]), secret=SECRET, data_dir=tmp_path / "n1")
     before = signal.signal(number, note)
 
     def send() -> None:
@@ -283,9 +277,7 @@ def _is_launching(frame: FrameType) -> bool:
     )
 
 
-@pytest.mark.parametrize(
-    "make", [*KINDS.values(), lambda cluster: cluster.election("a")], ids=[*KINDS, "election"]
-)
+@pytest.mark.parametrize("make", [*KINDS.values(), lambda cluster: cluster.election("a")], ids=[*KINDS, "election"])
 def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_lock(
     cluster: coordlib.Cluster, make: Make
 ) -> None:
@@ -334,9 +326,7 @@ def _is_acquiring_or_releasing(frame: FrameType) -> bool:
 
 
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(
-    cluster: coordlib.Cluster, name: str
-) -> None:
+def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(cluster: coordlib.Cluster, name: str) -> None:
     """At every 41st point of the workload. `python -m tests.faults.signals` tries 100,000 random moments."""
     workloads, before = Workloads(cluster), sys.gettrace()
     with suppress(Signal):

@@ -199,9 +199,7 @@ def test_an_async_handle_starts_again_in_another_event_loop() -> None:
     async def main(number: int) -> None:
         async with cluster:
             if not number:
-                cluster.map("m").watch(
-                    since=0, on_change=lambda change: waiting.pop().set_result(change.value)
-                )
+                cluster.map("m").watch(since=0, on_change=lambda change: waiting.pop().set_result(change.value))
             waiting.append(called := asyncio.get_running_loop().create_future())
             await cluster.map("m").put("k", number)
             assert await asyncio.wait_for(called, 10) == number
@@ -252,9 +250,7 @@ def test_a_port_in_use_is_named_in_the_error(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        fails_to_start(
-            single_member(tmp_path / "d", members={"n1": f"tcp://127.0.0.1:{port}"}), str(port), "taken"
-        )
+        fails_to_start(single_member(tmp_path / "d", members={"n1": f"tcp://127.0.0.1:{port}"}), str(port), "taken")
 
 
 def test_the_error_names_members_that_do_not_answer(tmp_path: Path) -> None:
@@ -422,9 +418,7 @@ def test_variables_that_kubernetes_sets_for_services_are_ignored(service: str) -
         "PORT_7400_TCP_PORT": "7400",
         "PORT_7400_TCP_ADDR": "10.96.0.12",
     }
-    coordlib.Cluster.from_env(
-        {**ENVIRONMENT, **{f"{service}_{name}": value for name, value in links.items()}}
-    )
+    coordlib.Cluster.from_env({**ENVIRONMENT, **{f"{service}_{name}": value for name, value in links.items()}})
 
 
 FILE = f"""

@@ -15,9 +15,7 @@ ONLY_ASYNC_MAP = {"contains", "size"}
 
 
 def operations(cls: type[Any]) -> dict[str, Any]:
-    return {
-        name: value for name, value in inspect.getmembers(cls, inspect.isroutine) if not name.startswith("_")
-    }
+    return {name: value for name, value in inspect.getmembers(cls, inspect.isroutine) if not name.startswith("_")}
 
 
 @pytest.mark.parametrize(
@@ -57,9 +55,7 @@ def test_both_clusters_have_the_same_operations(
     for name, function in ours.items():
         parameters = list(inspect.signature(function).parameters.values())
         others = list(inspect.signature(theirs[name]).parameters.values())
-        assert [(p.name, p.kind, p.default) for p in parameters] == [
-            (p.name, p.kind, p.default) for p in others
-        ], name
+        assert [(p.name, p.kind, p.default) for p in parameters] == [(p.name, p.kind, p.default) for p in others], name
 
 
 def test_connect_and_connect_async_take_the_same_arguments() -> None:

@@ -12,9 +12,7 @@ from coordlib.api import public
 from tests.support.clusters import SECRET
 
 PUBLIC = {
-    name: getattr(module, name)
-    for module in (coordlib, coordlib.errors, coordlib.types)
-    for name in module.__all__
+    name: getattr(module, name) for module in (coordlib, coordlib.errors, coordlib.types) for name in module.__all__
 }
 
 
@@ -28,9 +26,7 @@ def test_the_public_names_are_sorted_and_complete() -> None:
     assert coordlib.__all__ == sorted(coordlib.__all__, key=lambda name: (not name.isupper(), name))
     assert all(getattr(coordlib, name) is not None for name in coordlib.__all__)
     listed = {
-        name
-        for name in dir(coordlib)
-        if not name.startswith("_") and not inspect.ismodule(getattr(coordlib, name))
+        name for name in dir(coordlib) if not name.startswith("_") and not inspect.ismodule(getattr(coordlib, name))
     }
     assert listed == set(coordlib.__all__)
 
@@ -55,9 +51,7 @@ def test_every_public_name_is_documented() -> None:
                 for attribute, member in vars(value).items()
                 if not attribute.startswith("_")
                 and (inspect.isfunction(member) or isinstance(member, property | classmethod))
-                and not inspect.getdoc(
-                    getattr(value, attribute) if isinstance(member, classmethod) else member
-                )
+                and not inspect.getdoc(getattr(value, attribute) if isinstance(member, classmethod) else member)
             ]
     assert undocumented == []
 

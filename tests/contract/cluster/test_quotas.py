@@ -35,9 +35,7 @@ def fill(limit: str, write: Callable[[str], object]) -> None:
             write(next(names))
 
 
-def test_coordination_goes_on_while_every_quota_is_full_and_deletes_make_room(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_coordination_goes_on_while_every_quota_is_full_and_deletes_make_room(cluster: coordlib.Cluster) -> None:
     cache, online = cluster.map("0"), cluster.map("online", consistency="eventual")
     fill("maps_max", lambda name: cluster.map(name).put("key", 1))
     fill("counters_max", lambda name: cluster.counter(name).add())

@@ -30,9 +30,7 @@ def test_reads_see_all_earlier_writes_of_every_node(three_members: ThreeMembers)
 
 
 @pytest.mark.slow
-def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(
-    three_members: ThreeMembers,
-) -> None:
+def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(three_members: ThreeMembers) -> None:
     """The requests are made by hand, because the API refuses most of them."""
     node = three_members.nodes["n1"]._node
 
@@ -83,13 +81,9 @@ def test_the_whole_cluster_restarts_from_its_disks(three_members: ThreeMembers) 
         assert grant.token > token
 
 
-def test_a_follower_far_behind_catches_up_by_a_snapshot(
-    start_three_members: Callable[..., ThreeMembers],
-) -> None:
+def test_a_follower_far_behind_catches_up_by_a_snapshot(start_three_members: Callable[..., ThreeMembers]) -> None:
     """The leader has removed the part of the log that it needs."""
-    three_members = start_three_members(
-        tuning=Tuning(snapshot_entries=40, entries_retained=5, chunk_size_bytes=5000)
-    )
+    three_members = start_three_members(tuning=Tuning(snapshot_entries=40, entries_retained=5, chunk_size_bytes=5000))
     gone = next(name for name in three_members.nodes if name != three_members.leader)
     three_members.nodes.pop(gone).close()
     writer = next(iter(three_members.nodes.values()))
@@ -145,9 +139,7 @@ def test_a_wrong_secret_is_reported_on_both_sides(
     assert_start_fails(three_members.connect(secret=OTHER_SECRET, start_timeout=0.2), "COORDLIB_SECRET")
 
 
-def test_a_request_without_a_quorum_ends_at_its_deadline(
-    start_three_members: Callable[..., ThreeMembers],
-) -> None:
+def test_a_request_without_a_quorum_ends_at_its_deadline(start_three_members: Callable[..., ThreeMembers]) -> None:
     """The error says whether it may have happened."""
     three_members = start_three_members(
         request_timeout=1.0, election_timeout=(0.3, 0.6)
@@ -167,7 +159,11 @@ def test_a_request_without_a_quorum_ends_at_its_deadline(
 def test_everybody_says_why_there_is_no_leader(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the log, once, and in `stats()["problems"]`. A member names those that are missing, a client those it reaches."""
+    """
+    In the log, once, and in `stats()["problems"]`.
+
+    A member names those that are missing, a client those it reaches.
+    """
     monkeypatch.setattr("coordlib.node.loop.NO_QUORUM_MS", 1000)
     last, *others = three_members.nodes
     with three_members.connect(name="visitor") as client, caplog.at_level(logging.WARNING, "coordlib"):

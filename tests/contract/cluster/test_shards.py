@@ -83,9 +83,7 @@ def test_the_first_use_of_a_client_goes_to_the_shard_of_the_name(
     assert first <= 1 and second <= 1 < third  # one entry opens a session
 
 
-def test_the_ttl_of_the_first_lock_of_a_client_ends_it(
-    cluster: coordlib.Cluster, client: coordlib.Cluster
-) -> None:
+def test_the_ttl_of_the_first_lock_of_a_client_ends_it(cluster: coordlib.Cluster, client: coordlib.Cluster) -> None:
     client.lock(TAGS[1], ttl=0.2).acquire()
     assert cluster.lock(TAGS[1]).acquire(timeout=10)
 
@@ -211,9 +209,7 @@ def test_projections_count_each_event_once(cluster: coordlib.Cluster, tmp_path: 
 # --- the number of shards
 
 
-def member(
-    directory: Path, shards: Any, members: dict[str, str], node: str = "a", **options: Any
-) -> coordlib.Cluster:
+def member(directory: Path, shards: Any, members: dict[str, str], node: str = "a", **options: Any) -> coordlib.Cluster:
     return coordlib.Cluster(
         "shop", node=node, members=members, secret=SECRET, data_dir=directory / node, shards=shards, **options
     )
@@ -315,9 +311,7 @@ def test_the_processes_are_shared_restarted_and_never_left_behind(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_shard_is_not_restarted_without_its_directory(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_shard_is_not_restarted_without_its_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with member(tmp_path, 2, free_endpoints("a", 2)) as cluster:
         lost = (tmp_path / "a/shard-1-of-2").rename(tmp_path / "lost")
         os.kill(int((lost / "lock").read_text().split()[1]), signal.SIGKILL)

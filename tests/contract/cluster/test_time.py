@@ -130,7 +130,11 @@ def test_a_wrong_clock_drops_no_events() -> None:
 
 
 def test_ids_go_on_after_the_date_was_corrected_backwards() -> None:
-    """Those of a process that has minted with the wrong date stay ahead, because they must rise. Others have the right date."""
+    """
+    Those of a process that has minted with the wrong date stay ahead, because they must rise.
+
+    Others have the right date.
+    """
 
     def work(cluster: coordlib.Cluster) -> list[int]:
         ids = cluster.ids(window=1)

@@ -24,9 +24,7 @@ def pay(cluster: coordlib.Cluster, *orders: int) -> int:
 class ByHand:
     """A worker, and the positions of the events that it has handled."""
 
-    def __init__(
-        self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **how: Any
-    ) -> None:
+    def __init__(self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **how: Any) -> None:
         def handle(event: coordlib.Event) -> None:
             call(event)
             self.handled.append(event.position)
@@ -226,9 +224,7 @@ class Unprintable(Exception):
 
 
 @pytest.mark.parametrize("error", [Interrupt, Unprintable])
-def test_any_error_of_a_function_parks_its_event(
-    cluster: coordlib.Cluster, error: type[BaseException]
-) -> None:
+def test_any_error_of_a_function_parks_its_event(cluster: coordlib.Cluster, error: type[BaseException]) -> None:
     def fail(event: coordlib.Event) -> None:
         raise error
 
@@ -287,17 +283,13 @@ def test_each_stream_is_handled_in_order_under_faults(coordlib_sim: Simulation) 
     handled: dict[int, coordlib.Event] = {}
 
     def work(cluster: coordlib.Cluster) -> None:
-        with cluster.consumer_group(
-            "mails", {"Paid": lambda event: handled.setdefault(event.position, event)}
-        ):
+        with cluster.consumer_group("mails", {"Paid": lambda event: handled.setdefault(event.position, event)}):
             while is_open or appended - handled.keys():
                 if is_open:
                     appended.add(pay(cluster, len(appended) % 7))
                 time.sleep(0.3)
 
-    workers = [
-        coordlib_sim.start(name, work, restart_on=(coordlib.CoordError,)) for name in ("n1", "n2", "worker")
-    ]
+    workers = [coordlib_sim.start(name, work, restart_on=(coordlib.CoordError,)) for name in ("n1", "n2", "worker")]
     coordlib_sim.run(seconds=15)
     coordlib_sim.heal()
     is_open.clear()

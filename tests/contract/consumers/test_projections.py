@@ -59,9 +59,7 @@ def deposit(accounts: Aggregates[Account], *amounts: int) -> int:
     return account.position
 
 
-def test_a_table_follows_the_events(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
-) -> None:
+def test_a_table_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any) -> None:
     """From the past into the present. Its position is in the same database."""
     deposit(accounts, *[1] * 250)
     projection = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
@@ -77,10 +75,7 @@ def test_a_table_follows_the_events(
 
 
 def test_an_event_counts_once_in_spite_of_errors(
-    cluster: coordlib.Cluster,
-    accounts: Aggregates[Account],
-    connect: Any,
-    caplog: pytest.LogCaptureFixture,
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An error rolls back the whole batch, and the next attempt begins with it again."""
     deposit(accounts, 1, 2, 3, 4, 5)
@@ -127,9 +122,7 @@ def test_only_one_worker_runs_and_another_goes_on(
         threads.add(threading.current_thread())
         deposited(event, cursor)
 
-    first, second = (
-        cluster.projection("balances", {Account.deposited: count}, into=connect) for _ in range(2)
-    )
+    first, second = (cluster.projection("balances", {Account.deposited: count}, into=connect) for _ in range(2))
     with first, second:
         for _ in range(5):
             assert first.wait(deposit(accounts, 1))
@@ -249,9 +242,7 @@ def test_the_end_of_another_cluster_does_not_end_a_projection(cluster: coordlib.
 
 
 def test_events_of_other_types_do_not_count_as_lag_for_long(
-    cluster: coordlib.Cluster,
-    accounts: Aggregates[Account],
-    monkeypatch: pytest.MonkeyPatch,
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "NOTE_SECONDS", 0.01)
     with cluster.projection("names", {Renamed: pytest.fail}) as projection:
@@ -292,9 +283,7 @@ def test_an_engine_of_sqlalchemy_has_connections(
 ) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy")
     engine = sqlalchemy.create_engine("sqlite://", creator=connect, poolclass=sqlalchemy.NullPool)
-    with cluster.projection(
-        "balances", {Account.deposited: deposited}, into=engine.raw_connection
-    ) as projection:
+    with cluster.projection("balances", {Account.deposited: deposited}, into=engine.raw_connection) as projection:
         assert projection.wait(deposit(accounts, 1, 2))
     engine.dispose()
     assert balances(connect) == {"Account-alice": 3}
@@ -345,9 +334,7 @@ def test_it_stops_just_before_an_event_that_fails_and_says_why(
     with cluster.projection("balances", {Account.deposited: fail}, into=connect) as projection:
         until(lambda: "broken" in str(projection.error))
         assert (projection.position(), balances(connect)) == (5, {"Account-alice": 5})
-        assert cluster.stats()["stuck_consumers"] == [
-            ("projection", "balances", type(projection.error).__name__)
-        ]
+        assert cluster.stats()["stuck_consumers"] == [("projection", "balances", type(projection.error).__name__)]
 
 
 def test_a_blocked_function_is_reported_and_does_not_block_close(

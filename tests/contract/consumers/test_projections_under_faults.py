@@ -18,9 +18,7 @@ def total(event: Any, view: coordlib.Map) -> None:
     view[event.stream] = view.get(event.stream, 0) + event.data.amount
 
 
-def work(
-    cluster: coordlib.Cluster, is_open: list[bool], acknowledged: list[int], begun: list[int], seed: int
-) -> None:
+def work(cluster: coordlib.Cluster, is_open: list[bool], acknowledged: list[int], begun: list[int], seed: int) -> None:
     """Make deposits, and keep the totals up to date whenever no other process does."""
     choices = random.Random(seed)
     accounts = cluster.aggregates(Account, snapshot_every=10)
@@ -52,9 +50,7 @@ def test_each_event_counts_once(coordlib_sim: Simulation) -> None:
     acknowledged: list[int] = []
     begun: list[int] = []
     workers = [
-        coordlib_sim.start(
-            name, work, is_open, acknowledged, begun, number, restart_on=(coordlib.CoordError,)
-        )
+        coordlib_sim.start(name, work, is_open, acknowledged, begun, number, restart_on=(coordlib.CoordError,))
         for number, name in enumerate(("n1", "n2", "worker"))
     ]
     coordlib_sim.run(seconds=SECONDS)

@@ -12,13 +12,7 @@ from uuid import UUID, uuid4
 import pytest
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
-from eventsourcing.persistence import (
-    DataError,
-    IntegrityError,
-    ProgrammingError,
-    StoredEvent,
-    Tracking,
-)
+from eventsourcing.persistence import DataError, IntegrityError, ProgrammingError, StoredEvent, Tracking
 from eventsourcing.tests import application, persistence, projection
 from eventsourcing.utils import Environment
 

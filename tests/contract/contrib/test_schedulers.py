@@ -51,10 +51,7 @@ def test_only_one_process_claims_a_run_and_not_before_the_clusters_date(cluster:
     first, second, deliver = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), Mock()
     assert first.read() == second.read() == {}
     assert not first.claim("job", None, RunRecord.new(first.now() + DAY), deliver)
-    assert [runs.claim("job", None, RunRecord.new(START), deliver) for runs in (first, second)] == [
-        True,
-        False,
-    ]
+    assert [runs.claim("job", None, RunRecord.new(START), deliver) for runs in (first, second)] == [True, False]
     assert deliver.call_count == 1
 
 
@@ -73,9 +70,7 @@ def test_a_claim_without_a_reply_is_given_back_if_it_has_won(
     assert ("job" in runs.read()) == (winner == "another")
 
 
-def test_a_record_from_a_wrong_date_stops_no_job(
-    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_record_from_a_wrong_date_stops_no_job(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.map("runs")["job"] = (datetime.now(UTC) + DAY).isoformat()
     assert (Runs(cluster._node, "runs").read(), logged(caplog)) == ({}, ["schedule.reset"])
 
@@ -151,9 +146,7 @@ def test_apscheduler_runs_each_date_once(cluster: coordlib.Cluster, start: Start
     assert len(done) == 2
 
 
-def test_the_last_run_of_a_trigger_with_a_jitter_happens_once(
-    cluster: coordlib.Cluster, start: Start
-) -> None:
+def test_the_last_run_of_a_trigger_with_a_jitter_happens_once(cluster: coordlib.Cluster, start: Start) -> None:
     done: list[int] = []
     for jitter in (1, 2):
         scheduler, trigger = start(OnceExecutor(cluster)), OrTrigger([DateTrigger(START)], jitter=60)
@@ -266,11 +259,7 @@ class Site:
         self.sent: list[tuple[datetime, str]] = []
 
     def beat(
-        self,
-        schedules: dict[str, Any],
-        kind: Any = Scheduler,
-        ahead: timedelta = timedelta(),
-        **settings: Any,
+        self, schedules: dict[str, Any], kind: Any = Scheduler, ahead: timedelta = timedelta(), **settings: Any
     ) -> Any:
         app = Celery(settings.pop("main", "shop"), broker="memory://", set_as_current=False)
         entries = {name: {"task": name, "schedule": copy(schedule)} for name, schedule in schedules.items()}
@@ -309,9 +298,7 @@ Deploy = tuple[dict[str, Any], dict[str, Any], int, int]  # schedules, settings,
 DEPLOYS: dict[str, list[Deploy]] = {
     "summer time ends": [({"cron": crontab(minute=0), "interval": 3600}, {"timezone": BERLIN}, 300, 0)],
     "restarts": [({"cron": crontab(minute=0), "interval": 5400}, {}, 60, down) for down in (0, 0, 600, 0)],
-    "an entry comes back": [
-        (schedules, {}, 60, 600) for schedules in ({"interval": 1800}, {}, {"interval": 1800})
-    ],
+    "an entry comes back": [(schedules, {}, 60, 600) for schedules in ({"interval": 1800}, {}, {"interval": 1800})],
     "a schedule changes": [({"cron": crontab(0, hour)}, {}, 120, 0) for hour in (23, 0, 3)],
     "the time zone changes": [
         ({"cron": crontab(0, 23)}, {"timezone": zone}, 120, 600) for zone in ("UTC", "America/New_York")
@@ -362,9 +349,7 @@ def test_a_beat_gives_back_a_run_that_it_cannot_send_and_sends_the_others(
     assert failing.connection is not connection
 
 
-def test_a_beat_that_has_read_an_old_record_sends_nothing(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_beat_that_has_read_an_old_record_sends_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.run([site.beat({"job": 1800})], 30)
     old = Runs(site.cluster._node, "celery-beat").read()
     monkeypatch.setattr(Runs, "read", Mock(side_effect=[old, old, coordlib.NoQuorum("no leader")]))

@@ -38,11 +38,7 @@ def test_a_lease_has_one_holder_until_its_key_releases_it(cluster: coordlib.Clus
 def test_a_stale_key_raises_and_changes_nothing(cluster: coordlib.Cluster) -> None:
     lease, stale = cluster.lease("a"), acquire(cluster).key
     lease.release(stale)
-    uses: list[Callable[[str], object]] = [
-        lease.release,
-        lease.remaining,
-        lambda key: lease.extend(key, ttl=1e6),
-    ]
+    uses: list[Callable[[str], object]] = [lease.release, lease.remaining, lambda key: lease.extend(key, ttl=1e6)]
     for is_held_again in (False, True):
         if is_held_again:
             acquire(cluster)
@@ -185,9 +181,7 @@ def test_holders_never_overlap_and_their_tokens_rise_under_faults(seed: int) -> 
                     lease.release(grant.key)
             time.sleep(0.1)
 
-    held: list[
-        tuple[int, float, float]
-    ] = []  # the token, and the period in which the application could rely on it
+    held: list[tuple[int, float, float]] = []  # the token, and the period in which the application could rely on it
     with Simulation(seed, members=3, faults="all") as sim:
         for name in ("x", "y", "z"):
             sim.start(name, main)

@@ -64,9 +64,7 @@ def test_a_task_owns_a_reentrant_lock_through_any_handle() -> None:
 
 
 @pytest.mark.threads_only("it is about Cluster")
-def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(cluster: coordlib.Cluster) -> None:
     """A web framework runs each request in its own context, but on the threads of a pool or in one event loop."""
     first_request, second_request = contextvars.copy_context(), contextvars.copy_context()
     lock = cluster.rlock("a")
@@ -199,9 +197,7 @@ def test_lost_notices_only_cost_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @every_kind
-def test_a_holder_that_missed_a_forced_break_is_told_later(
-    monkeypatch: pytest.MonkeyPatch, make: Make
-) -> None:
+def test_a_holder_that_missed_a_forced_break_is_told_later(monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
     """Its session lives on, so nothing else would end its grant."""
 
     def main(cluster: coordlib.Cluster) -> None:

@@ -495,9 +495,7 @@ def test_a_waiter_has_the_whole_ttl() -> None:
 
 
 @pytest.mark.parametrize("has_waited", [False, True])
-def test_a_caller_that_hangs_before_it_takes_its_grant_loses_it(
-    cluster: coordlib.Cluster, has_waited: bool
-) -> None:
+def test_a_caller_that_hangs_before_it_takes_its_grant_loses_it(cluster: coordlib.Cluster, has_waited: bool) -> None:
     """For example a task, if its event loop hangs when the lock is granted."""
     driver = node_of(cluster).driver
     first = cluster.lock("a")

@@ -48,19 +48,14 @@ KINDS: dict[str, tuple[str, str, Callable[..., object]]] = {
     "lock": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name)),
     "multilock": ("LockTests", "locktype", lambda cluster, name: cluster.multilock([name, name + "+"])),
     "rlock": ("RLockTests", "locktype", lambda cluster, name: cluster.rlock(name)),
-    "semaphore": (
-        "BoundedSemaphoreTests",
-        "semtype",
-        semaphore,
-    ),
+    "semaphore": ("BoundedSemaphoreTests", "semtype", semaphore),
     "condition": ("ConditionTests", "condtype", condition),
 }
 CASES = [
     (kind, name)
     for kind, (suite, _, _) in KINDS.items()
     for name in unittest.defaultTestLoader.getTestCaseNames(getattr(lock_tests, suite))
-    if name not in NOT_APPLICABLE
-    and (kind, name) != ("semaphore", "test_acquire_contended")  # as test_multirelease
+    if name not in NOT_APPLICABLE and (kind, name) != ("semaphore", "test_acquire_contended")  # as test_multirelease
 ]
 
 

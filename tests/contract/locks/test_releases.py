@@ -60,9 +60,7 @@ def test_a_thread_does_not_release_what_it_has_not_got(
 
 
 @pytest.mark.threads_only("the proxy reads a property outside of its task")
-def test_a_shared_handle_shows_each_caller_its_own_grant(
-    cluster: coordlib.Cluster, other: ThreadPoolExecutor
-) -> None:
+def test_a_shared_handle_shows_each_caller_its_own_grant(cluster: coordlib.Cluster, other: ThreadPoolExecutor) -> None:
     """Otherwise `guard=lock.grant` would rely on the acquisition of another thread."""
     permits = cluster.semaphore("a", 2)
     own, theirs = permits.acquire(), other.submit(permits.acquire).result()
@@ -120,9 +118,7 @@ def test_blocks_of_a_shared_semaphore_can_be_left_on_other_threads(cluster: coor
         permits.__exit__(None, None, None)
 
 
-async def test_the_block_of_an_async_generator_ends_its_own_acquisition(
-    cluster: coordlib.AsyncCluster,
-) -> None:
+async def test_the_block_of_an_async_generator_ends_its_own_acquisition(cluster: coordlib.AsyncCluster) -> None:
     async def stream() -> AsyncGenerator[coordlib.Grant]:
         async with cluster.semaphore("a", 2) as grant:
             yield grant

@@ -92,10 +92,7 @@ def test_an_unreachable_cluster_never_looks_like_a_busy_lock(timeout: int, is_bu
             assert cluster.lock("a").acquire()
         sim.after(1 if is_busy and timeout else 0, lambda: sim.isolate("worker"))
         time.sleep(0.1)
-        with (
-            pytest.raises((NoQuorum, CommitTimeout, coordlib.SessionExpired)),
-            cluster.try_lock("a", timeout=timeout),
-        ):
+        with pytest.raises((NoQuorum, CommitTimeout, coordlib.SessionExpired)), cluster.try_lock("a", timeout=timeout):
             pass
 
     with Simulation(1, members=3, session_ttl=100) as sim:

@@ -96,11 +96,7 @@ def test_each_strategy_has_its_values(cluster: coordlib.Cluster) -> None:
 WRONG_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
     ("counter", lambda m: m.put("a", 1), r"use add\(key, amount\)"),
     ("counter", lambda m: m.add("a", 1.5), "a counter only accepts integers; got 1.5"),
-    (
-        "set",
-        lambda m: m.put("a", "text"),
-        "must be a list, because the map keeps several values per key; got 'text'",
-    ),
+    ("set", lambda m: m.put("a", "text"), "must be a list, because the map keeps several values per key; got 'text'"),
     ("max", lambda m: m.put("a", [1]), r"max only compares int, float and str; got \[1\]"),
     ("max", lambda m: m.put("a", 1, ttl=5), "ttl= needs resolve='last-writer-wins'"),
     (None, lambda m: m.add("a", 1), r"add\(\) needs resolve='set'; map 'a None' has 'last-writer-wins'"),
@@ -271,9 +267,7 @@ def test_writes_outlast_a_failed_start(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_close_logs_that_it_could_not_deliver_writes(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_close_logs_that_it_could_not_deliver_writes(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with closing(client_of(coordlib.Cluster(**single_member(tmp_path)), request_timeout=0.1)) as client:
         eventual(client)["ada"] = 1
     until(lambda: "they may be lost" in caplog.text)
@@ -313,9 +307,7 @@ def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
     assert next(watch).key == "parent"
 
 
-def test_members_and_clients_see_each_other_without_a_quorum(
-    three_members: Any, client: coordlib.Cluster
-) -> None:
+def test_members_and_clients_see_each_other_without_a_quorum(three_members: Any, client: coordlib.Cluster) -> None:
     """Two of three members stop. The others go on, also after a restart of the last one."""
     nodes = [*three_members.nodes.values(), client]
     maps = [node.map("online", consistency="eventual") for node in nodes]

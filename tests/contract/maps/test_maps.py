@@ -261,8 +261,7 @@ def test_too_large_keys_and_values_are_refused(cluster: coordlib.Cluster) -> Non
 
 def test_a_codec_converts_values_both_ways(cluster: coordlib.Cluster) -> None:
     codec = coordlib.Codec(
-        encode=lambda value: bytes(reversed(value.encode())),
-        decode=lambda data: bytes(reversed(data)).decode(),
+        encode=lambda value: bytes(reversed(value.encode())), decode=lambda data: bytes(reversed(data)).decode()
     )
     ours = cluster.map("m", codec=codec)
     ours["k"] = "abc"

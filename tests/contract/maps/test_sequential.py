@@ -182,9 +182,7 @@ def test_reads_go_on_without_a_quorum(start_three_members: Callable[..., ThreeMe
 def test_a_value_that_was_waited_for_is_read_next(three_members: ThreeMembers) -> None:
     """Also if another member has told it."""
     with three_members.connect() as client:
-        handles = [
-            node.map("flags", consistency="sequential") for node in (*three_members.nodes.values(), client)
-        ]
+        handles = [node.map("flags", consistency="sequential") for node in (*three_members.nodes.values(), client)]
         for number in range(20):
             three_members.nodes[three_members.leader].map("flags")["ready"] = number
             for flags in handles:

@@ -63,9 +63,7 @@ def test_every_write_can_give_a_ttl(cluster: coordlib.Cluster, is_in_transaction
 
 
 @pytest.mark.parametrize("is_in_transaction", [False, True])
-def test_add_gives_a_ttl_only_to_a_key_without_one(
-    cluster: coordlib.Cluster, is_in_transaction: bool
-) -> None:
+def test_add_gives_a_ttl_only_to_a_key_without_one(cluster: coordlib.Cluster, is_in_transaction: bool) -> None:
     hits = cluster.map("hits")
     hits.update({"before": 0, "replaced": 0}, ttl=3600)
     hits["lasting"] = 0

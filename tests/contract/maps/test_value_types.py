@@ -144,9 +144,7 @@ def test_type_checkers_know_the_types(cluster: coordlib.Cluster) -> None:
     online = cluster.map("online", value_type=Order, consistency="eventual")
     assert_type(online, EventualMap[Any, Order])
     assert_type(online.get("o"), Order | None)
-    tags: EventualMap[str, list[str]] = cluster.map(
-        "tags", value_type=str, consistency="eventual", resolve="set"
-    )
+    tags: EventualMap[str, list[str]] = cluster.map("tags", value_type=str, consistency="eventual", resolve="set")
     tags.add("o", "new")
     assert tags["o"] == ["new"]
 
@@ -196,11 +194,7 @@ WRONG_VALUES: list[tuple[Any, Any, str]] = [
         r"value\.lines\[1\]\.count cannot .* must be int, and is str",
     ),
     (Order, AnyOrder("ann", [], size=(1,)), r"value\.size cannot .* have 2 items, and has 1"),
-    (
-        Order,
-        AnyOrder("ann", [], notes={"a": (1, None)}),
-        r"\.notes\['a'\]\[1\] cannot .* int, and is NoneType",
-    ),
+    (Order, AnyOrder("ann", [], notes={"a": (1, None)}), r"\.notes\['a'\]\[1\] cannot .* int, and is NoneType"),
     (Order, AnyOrder("ann", [], currency="gbp"), r"value\.currency cannot .* one of"),
     (Order, AnyOrder("ann", [], extra=object()), r"value\['extra'\] cannot .* its type is object"),
     (Line, AnyLine(Sku("a"), 1, 1.5), r"value\.price cannot .* must be .*Decimal.*, and is float"),
@@ -270,10 +264,7 @@ def test_a_stored_value_that_no_longer_fits_names_map_key_and_field(cluster: coo
     orders = cluster.map("orders", value_type=Order)
     for stored, why in [
         ({"lines": []}, "value does not fit .* missing 1 required .* 'customer'"),
-        (
-            {"customer": "ann", "lines": [{"sku": "a", "count": "1"}]},
-            r"value\.lines\[0\]\.count does not fit .* int",
-        ),
+        ({"customer": "ann", "lines": [{"sku": "a", "count": "1"}]}, r"value\.lines\[0\]\.count does not fit .* int"),
         ({"customer": "ann", "lines": [], "status": "lost"}, r"value\.status does not fit .* valid Status"),
         (3, "value does not fit .* must be dict, and is int"),
     ]:
@@ -289,9 +280,7 @@ def test_equal_values_have_the_same_bytes() -> None:
     """Whatever the order of a set is, and whether a float was written as an int."""
     codec = codec_for(Order)
     tags = [f"tag-{i}" for i in range(20)]
-    forwards, backwards = (
-        Order("ann", [], tags=set(order), weight=w) for order, w in ((tags, 1), (tags[::-1], 1.0))
-    )
+    forwards, backwards = (Order("ann", [], tags=set(order), weight=w) for order, w in ((tags, 1), (tags[::-1], 1.0)))
     assert codec.encode(forwards) == codec.encode(backwards)
     assert codec.decode(codec.encode(forwards)) == forwards
 
@@ -305,9 +294,7 @@ def test_a_map_has_a_type_or_a_codec(cluster: coordlib.Cluster) -> None:
 def test_pydantic_models(cluster: coordlib.Cluster) -> None:
     """The library converts them: with aliases, sets, URLs, other models and dataclasses."""
     pydantic = pytest.importorskip("pydantic")
-    item: Any = pydantic.create_model(
-        "Item", sku=(str, ...), count=(int, 1), url=(pydantic.HttpUrl | None, None)
-    )
+    item: Any = pydantic.create_model("Item", sku=(str, ...), count=(int, 1), url=(pydantic.HttpUrl | None, None))
     model = pydantic.create_model(
         "Cart",
         id=(int, pydantic.Field(alias="cartId")),

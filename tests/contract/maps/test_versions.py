@@ -34,22 +34,15 @@ WRITES: list[Callable[[coordlib.Cluster, Map[str, Old]], object]] = [
     lambda _, users: users.put("eve", Old(2), ttl=600),
     lambda _, users: users.update({"ada": Old(7), "eve": Old(2)}),
     lambda _, users: users.compare_and_set("eve", Old(1), Old(2)),
-    lambda cluster, users: (
-        cluster.compare(Equals(users, "eve", Old(1))).then(Put(users, "eve", Old(2))).commit()
-    ),
-    lambda cluster, users: (
-        cluster.compare(Equals(users, "eve", Old(0))).otherwise(Put(users, "eve", Old(2))).commit()
-    ),
+    lambda cluster, users: cluster.compare(Equals(users, "eve", Old(1))).then(Put(users, "eve", Old(2))).commit(),
+    lambda cluster, users: cluster.compare(Equals(users, "eve", Old(0))).otherwise(Put(users, "eve", Old(2))).commit(),
     _in_transaction,
 ]
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "sequential"])
 def test_every_write_keeps_unknown_fields(cluster: coordlib.Cluster, consistency: Any) -> None:
-    old, new = (
-        cluster.map("users", value_type=Old, consistency=consistency),
-        cluster.map("users", value_type=New),
-    )
+    old, new = (cluster.map("users", value_type=Old, consistency=consistency), cluster.map("users", value_type=New))
     for write in WRITES:
         old.put("eve", Old(1))
         new["eve"] = New(1, is_banned=True)
@@ -64,9 +57,7 @@ def test_an_update_keeps_them_in_more_values_than_one_reply_holds(cluster: coord
     assert list(plain.values()) == [{"logins": 2, "note": note}, {"logins": 3, "note": note}]
 
 
-def test_compare_and_set_finds_a_value_whose_new_field_differs_at_each_read(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_compare_and_set_finds_a_value_whose_new_field_differs_at_each_read(cluster: coordlib.Cluster) -> None:
     cluster.map("users", value_type=Old)["eve"] = Old(1)
     users = cluster.map("users", value_type=Tracked)
     seen = users["eve"]
@@ -106,9 +97,7 @@ def test_a_value_that_cannot_be_read_is_replaced_only_if_no_field_is_lost(cluste
     [{"a": {"logins": "many"}, "logins": {}}, {"a": {"logins": ["many", "more"]}}],
     ids=["a name that another depth has", "items"],
 )
-def test_no_part_of_an_unreadable_value_is_erased(
-    cluster: coordlib.Cluster, resolve: Any, stored: Any
-) -> None:
+def test_no_part_of_an_unreadable_value_is_erased(cluster: coordlib.Cluster, resolve: Any, stored: Any) -> None:
     options: Any = {"consistency": "eventual", "resolve": resolve}
     plain, old = cluster.map("teams", **options), cluster.map("teams", value_type=dict[str, Old], **options)
     before, after = ([value] if resolve == "keep-all" else value for value in (stored, {"a": Old(1)}))
@@ -132,10 +121,7 @@ def test_another_class_of_a_union_does_not_inherit_unknown_fields(cluster: coord
 
 def test_eventual_maps_keep_unknown_fields(cluster: coordlib.Cluster) -> None:
     def versions(resolve: Any) -> list[Any]:
-        return [
-            cluster.map(resolve, value_type=kind, consistency="eventual", resolve=resolve)
-            for kind in (Old, New)
-        ]
+        return [cluster.map(resolve, value_type=kind, consistency="eventual", resolve=resolve) for kind in (Old, New)]
 
     old, new = versions("last-writer-wins")
     new["eve"] = New(1, is_banned=True)

@@ -276,9 +276,7 @@ def test_without_a_quorum_iterators_raise_and_callbacks_wait(caplog: pytest.LogC
         assert not failed
         for name in ("n1", "n2"):
             sim.crash(name)
-        sim.run_until(
-            lambda: len(failed) == 3 and "waiting until a member is reachable" in caplog.text, seconds=10
-        )
+        sim.run_until(lambda: len(failed) == 3 and "waiting until a member is reachable" in caplog.text, seconds=10)
         sim.restart("n1")
         sim.run(3)
         sim.start("c2", write)

@@ -55,9 +55,7 @@ async def test_a_cancelled_campaign_leaves_nothing(cluster: coordlib.AsyncCluste
             break
 
 
-async def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up(
-    cluster: coordlib.AsyncCluster,
-) -> None:
+async def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up(cluster: coordlib.AsyncCluster) -> None:
 
     async def lead() -> None:
         async with cluster.election("e", on_lost=coordlib.cancel_task):

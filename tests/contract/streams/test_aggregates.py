@@ -14,13 +14,7 @@ from coordlib import Aggregate
 from coordlib.api.encoding.value_types import describe
 from coordlib.api.streams import aggregates as module
 from coordlib.api.streams.backends import ReplicatedStreams
-from coordlib.errors import (
-    RevisionCompacted,
-    TransactionConflict,
-    UsageError,
-    ValueUnreadable,
-    VersionConflict,
-)
+from coordlib.errors import RevisionCompacted, TransactionConflict, UsageError, ValueUnreadable, VersionConflict
 from coordlib.testing import given, stored
 from coordlib.types import Aggregates
 from tests.support.accounts import Account, Overdrawn, Renamed
@@ -51,9 +45,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
-def test_events_change_an_aggregate_and_are_stored(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account]
-) -> None:
+def test_events_change_an_aggregate_and_are_stored(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
     """Method arguments and declared classes are events. What was stored leads to the same state."""
     with accounts.edit("alice") as account:
         account.deposited(100, note="salary")
@@ -215,9 +207,7 @@ def test_a_snapshot_does_not_make_an_append_too_large(cluster: coordlib.Cluster)
     assert account.version == 5
 
 
-def test_a_cached_state_catches_up(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]
-) -> None:
+def test_a_cached_state_catches_up(cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]) -> None:
     """Also with the events of others. Only events that it does not know are read."""
     with accounts.edit("alice") as account:
         for _ in range(50):
@@ -286,9 +276,7 @@ def test_a_snapshot_is_ignored_if_the_type_of_a_field_has_changed(cluster: coord
 
 def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> None:
     """A new field has what the events say, and a new `schema` applies them again."""
-    cluster.aggregates(Account, snapshot_every=10).update(
-        "alice", lambda a: [a.deposited(1) for _ in range(15)]
-    )
+    cluster.aggregates(Account, snapshot_every=10).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
     cluster.aggregates(Account, snapshot_every=10).update("alice", lambda a: a.deposited(1))
     assert log_of(cluster)[15].type == "$snapshot"
 
@@ -368,9 +356,7 @@ class Hall(Aggregate):
 
 
 @pytest.mark.parametrize("how", ["", "shared object", "subclass", "int for float", "undeclared attribute"])
-def test_the_cache_and_snapshots_give_exactly_what_the_events_give(
-    cluster: coordlib.Cluster, how: str
-) -> None:
+def test_the_cache_and_snapshots_give_exactly_what_the_events_give(cluster: coordlib.Cluster, how: str) -> None:
     """Dicts keep their order. A state that would come back different, though equal, gets no snapshot."""
     cached = cluster.aggregates(Hall, snapshot_every=12)
     with cached.edit("1") as replayed:
@@ -582,9 +568,7 @@ def test_events_of_a_transaction_are_appended_by_its_commit(
 
 
 @pytest.mark.refused_on("shards")
-def test_a_transaction_conflicts_with_other_writers(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account]
-) -> None:
+def test_a_transaction_conflicts_with_other_writers(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
     """Also if it has only read the aggregate."""
     for change in (Account.deposited, None):
         with pytest.raises(TransactionConflict), cluster.transaction():

@@ -95,9 +95,7 @@ def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster)
     assert last.version == 201
     for events in (user.read(), user.read(backward=True), cluster.events(), cluster.events(backward=True)):
         assert [event.version for event in events] == [201]
-    next(
-        cluster.subscribe(after=last.position - 1)
-    )  # a follower serves the rest, and may be behind until now
+    next(cluster.subscribe(after=last.position - 1))  # a follower serves the rest, and may be behind until now
     assert next(cluster.subscribe(after=0)).version == 201
     with pytest.raises(RevisionCompacted, match="deleted while it was read"):
         list(reading)

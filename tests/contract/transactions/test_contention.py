@@ -60,9 +60,7 @@ def test_the_timeout_covers_all_runs(cluster: coordlib.Cluster, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("has_branch", [False, True])
-def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(
-    cluster: coordlib.Cluster, has_branch: bool
-) -> None:
+def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib.Cluster, has_branch: bool) -> None:
     """So quick callers cannot starve a slow one. A caller with a branch rolls it back before it waits."""
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
     stock["a"], newcomers = "", []
@@ -91,9 +89,7 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(
     assert stock["a"] == "first slow quick"
 
 
-def test_a_holder_that_hangs_loses_its_turn(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_holder_that_hangs_loses_its_turn(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns, "HOLD_MS_MAX", 20)
     stock = cluster.map("stock")
     assert turn_of(cluster, stock, "a").acquire()
@@ -104,10 +100,7 @@ def test_a_holder_that_hangs_loses_its_turn(
 def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Cluster) -> None:
     """Otherwise one change of a setting would make all its readers take turns from then on."""
     settings = cluster.map("settings")
-    read, turn = (
-        cluster.transactional(timeout=600)(lambda: settings.get("a")),
-        turn_of(cluster, settings, "a"),
-    )
+    read, turn = (cluster.transactional(timeout=600)(lambda: settings.get("a")), turn_of(cluster, settings, "a"))
     assert turn.acquire()
     reader = threading.Thread(target=read)
     reader.start()
@@ -119,9 +112,7 @@ def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Clust
         grant.ensure_held()
 
 
-def test_a_wrapped_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_a_wrapped_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(cluster: coordlib.Cluster) -> None:
     runs = []
 
     @cluster.transactional(retries=3, timeout=60)
@@ -137,9 +128,7 @@ def test_a_wrapped_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(
     assert runs == ["paid"]
 
 
-def test_an_earlier_conflict_does_not_hide_the_timeout_of_an_inner_transaction(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_an_earlier_conflict_does_not_hide_the_timeout_of_an_inner_transaction(cluster: coordlib.Cluster) -> None:
     timeout = coordlib.TransactionAborted("an inner transaction timed out", reason="deadline", gtid=b"")
     errors = [TransactionConflict("a conflict", reason="conflict", gtid=b""), timeout]
 

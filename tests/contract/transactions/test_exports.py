@@ -1,4 +1,8 @@
-"""Export a transaction with a request, and join it: what all protocols share. HTTP itself is in tests/integration/web/test_http.py."""
+"""
+Export a transaction with a request, and join it: what all protocols share.
+
+HTTP itself is in tests/integration/web/test_http.py.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,7 @@ def store(cluster: coordlib.Cluster) -> Store:
     return cluster.resource(Store("stock"))
 
 
-def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(
-    cluster: coordlib.Cluster, store: Store
-) -> None:
+def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(cluster: coordlib.Cluster, store: Store) -> None:
     orders, heard = cluster.map("orders"), []
 
     def reserve(tx: Any) -> None:
@@ -66,9 +68,7 @@ def test_close_waits_for_a_hook_that_outlasts_the_callers_patience() -> None:
     run_simulated(main)
 
 
-def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(cluster: coordlib.Cluster) -> None:
     lock, heard = cluster.lock("stock"), []
 
     def look(tx: Any) -> None:

@@ -65,9 +65,7 @@ def write(tx: Any, *stores: Store) -> None:
 
 @every_kind
 @pytest.mark.parametrize("commits", [True, False])
-def test_a_lock_is_held_until_its_transaction_has_ended(
-    cluster: coordlib.Cluster, make: Make, commits: bool
-) -> None:
+def test_a_lock_is_held_until_its_transaction_has_ended(cluster: coordlib.Cluster, make: Make, commits: bool) -> None:
     """The transaction can take it again, with the same token. Hooks find it free."""
     seen = []
     with suppress(TransactionAborted), cluster.transaction(timeout=60) as tx:
@@ -87,9 +85,7 @@ def test_a_lock_is_held_until_its_transaction_has_ended(
 
 
 @every_kind
-def test_a_release_inside_waits_for_the_end_and_a_lock_may_outlive_it(
-    cluster: coordlib.Cluster, make: Make
-) -> None:
+def test_a_release_inside_waits_for_the_end_and_a_lock_may_outlive_it(cluster: coordlib.Cluster, make: Make) -> None:
     lock = make(cluster)
     assert lock.acquire()
     with cluster.transaction(timeout=60):
@@ -108,9 +104,7 @@ def test_a_transaction_can_nest_blocks_of_one_lock(cluster: coordlib.Cluster) ->
     assert is_free(cluster)
 
 
-@pytest.mark.parametrize(
-    ("first", "second"), list(itertools.permutations(["lock", "reader", "multilock"], 2))
-)
+@pytest.mark.parametrize(("first", "second"), list(itertools.permutations(["lock", "reader", "multilock"], 2)))
 def test_a_transaction_cannot_take_a_lock_again_in_another_way(
     cluster: coordlib.Cluster, first: str, second: str
 ) -> None:
@@ -137,9 +131,7 @@ def test_a_second_run_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster)
     assert is_free(cluster)
 
 
-def test_a_second_run_does_not_wait_for_a_lock_that_the_first_one_did_without(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_a_second_run_does_not_wait_for_a_lock_that_the_first_one_did_without(cluster: coordlib.Cluster) -> None:
     assert outside(cluster.lock("b").acquire)
     conflicts = [TransactionConflict("run it again")]
 
@@ -467,9 +459,7 @@ def test_a_transaction_commits_only_while_its_locks_are_held(
     assert work != "one phase" or stores[0].log == ["one-phase", "rollback"]
 
 
-def test_the_decision_checks_a_lock_whose_holder_has_not_heard_of_the_loss(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_decision_checks_a_lock_whose_holder_has_not_heard_of_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         with pytest.raises(TransactionAborted, match="lock-lost"), cluster.lock("a"), cluster.transaction():
             cluster.map("m")["k"] = 1
@@ -509,9 +499,7 @@ def test_the_loss_of_a_lock_does_not_say_that_nothing_happened(cluster: coordlib
 # --- stale reads and deadlocks ----------------------------------------------------------------------------
 
 
-def test_a_value_that_was_read_before_a_lock_is_checked_when_it_is_read_under_it(
-    cluster: coordlib.Cluster,
-) -> None:
+def test_a_value_that_was_read_before_a_lock_is_checked_when_it_is_read_under_it(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock["a"] = 1
     with cluster.transaction(timeout=60):

@@ -1,8 +1,9 @@
 """
 Random programs mix locks, transactions, savepoints, errors, timeouts and cancellation, in a simulated cluster.
 
-Only its lock protects a row of the `Database`: a call reads the row, and writes it back with its own number added. So a lock
-that passes on too early, or a commit without its lock, loses a number. All checks use only what the application saw.
+Only its lock protects a row of the `Database`: a call reads the row, and writes it back with its own number added. So a
+lock that passes on too early, or a commit without its lock, loses a number. All checks use only what the application
+saw.
 """
 
 from __future__ import annotations
@@ -113,9 +114,7 @@ class Model:
             with suppress(CoordError):
                 await cluster.lock(call.names[0]).break_(timeout=0.05)
 
-    async def take(
-        self, cluster: coordlib.AsyncCluster, stack: AsyncExitStack, name: str
-    ) -> coordlib.AsyncLock:
+    async def take(self, cluster: coordlib.AsyncCluster, stack: AsyncExitStack, name: str) -> coordlib.AsyncLock:
         """Hold a lock of some kind until the stack ends, and return it."""
         timeout = self.chance.choice([None, None, None, 0.1, 0])
         lock: coordlib.AsyncLock = self.chance.choice(

@@ -26,8 +26,7 @@ def test_graceful_stops_of_the_leader_fail_no_call(tmp_path: Path) -> None:
         fleet = stack.enter_context(RemoteMembers(str(tmp_path)))
         endpoints = list(fleet.endpoints.values())
         host, middle, caller = clients = [
-            stack.enter_context(coordlib.connect(endpoints, cluster="bench", secret=fleet.secret))
-            for _ in range(3)
+            stack.enter_context(coordlib.connect(endpoints, cluster="bench", secret=fleet.secret)) for _ in range(3)
         ]
         ledger = host.resource(Store("ledger"))
         committed: list[str] = []

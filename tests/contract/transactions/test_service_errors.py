@@ -98,9 +98,7 @@ def test_a_declared_exception_is_caught_by_its_class_and_logged_by_its_host(
 
 @pytest.mark.usefixtures("stock")
 @pytest.mark.parametrize("method", [Stock.count, "reserve"], ids=["not declared", "called by name"])
-def test_any_other_exception_is_a_service_error_whose_class_is_true(
-    cluster: coordlib.Cluster, method: Any
-) -> None:
+def test_any_other_exception_is_a_service_error_whose_class_is_true(cluster: coordlib.Cluster, method: Any) -> None:
     alone = error_of(cluster, method)
     with pytest.raises(ServiceError) as caught, cluster.transaction() as tx:
         cluster.service("stock").call(method)
@@ -141,9 +139,7 @@ def test_a_subclass_arrives_as_its_nearest_declared_base(cluster: coordlib.Clust
     assert (type(error), error.item, error.__cause__.type_name) == (OutOfStock, "plums", "Discontinued")
 
 
-def test_slots_and_the_arguments_of_built_in_exceptions_arrive(
-    cluster: coordlib.Cluster, stock: Stock
-) -> None:
+def test_slots_and_the_arguments_of_built_in_exceptions_arrive(cluster: coordlib.Cluster, stock: Stock) -> None:
     stock.error = TooExpensive(price=Decimal("9.90"))
     assert error_of(cluster, Stock.reserve) == stock.error
     stock.error = OSError(28, "the shelf is full")

@@ -14,11 +14,7 @@ import pytest
 import coordlib
 from coordlib.api.transactions import hosting, services
 from coordlib.api.transactions.hosting import Host
-from coordlib.errors import (
-    ServiceUnreachable,
-    TransactionAborted,
-    TransactionConflict,
-)
+from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
 from coordlib.node.effects import InboundCall
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service import Verb, decode_service_call
@@ -57,9 +53,7 @@ def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
 # -- errors
 
 
-def test_an_error_of_the_hosts_handle_is_not_the_callers(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_error_of_the_hosts_handle_is_not_the_callers(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller only learns that the answer is missing. In a transaction that is a certain abort."""
 
     def answer(*_: object) -> bytes:
@@ -98,9 +92,7 @@ def test_a_caught_service_unreachable_aborts_once_a_host_has_been_reached(
 def test_a_lost_message_of_the_commit_protocol_is_sent_again(connect: Connect, verb: Verb) -> None:
     host, caller = connect(), connect()
     rows = host.resource(Store("rows"))
-    host.participant("stock")(
-        service_of(take=lambda: host.current_transaction().enlist(rows).append("taken"))
-    )
+    host.participant("stock")(service_of(take=lambda: host.current_transaction().enlist(rows).append("taken")))
     host.host_services()
     driver, to_lose = host._node.driver, [verb]
 
@@ -323,9 +315,7 @@ def test_a_name_cannot_be_declared_twice_even_before_it_is_hosted(connect: Conne
         declare(service_of(name=lambda: "second"))
 
 
-def test_close_without_a_limit_gives_services_all_their_time(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_close_without_a_limit_gives_services_all_their_time(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """None does not stand for the default limits."""
     old = hosting_who(connect(), "old")
     limits: list[float] = []

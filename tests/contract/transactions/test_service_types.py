@@ -72,9 +72,7 @@ def test_tasks_call_a_service_through_its_class() -> None:
             assert assert_type(await till.double(Line("a")), Line) == Line("a", 2)
             async with cluster.transaction() as tx:
                 assert await tx.service(AsyncTill, name="till").double(Line("a")) == Line("a", 2)
-            assert assert_type(await cluster.service("till").call(Till.call, Line("a")), list[Line]) == [
-                Line("a")
-            ]
+            assert assert_type(await cluster.service("till").call(Till.call, Line("a")), list[Line]) == [Line("a")]
             with pytest.raises(UsageError):
                 await cluster.service("till").call(Till.call, "a")  # type: ignore[call-overload]
             with pytest.raises(FlavourError, match=r"await cluster.service\('till'\).call\(Till.sell"):

@@ -328,9 +328,7 @@ class Unspeakable(Exception):
         raise ValueError("it has no words")
 
 
-def test_every_exception_and_result_is_answered(
-    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
     """The service's thread survives, and the transaction does not commit."""
     caplog.set_level("CRITICAL", "coordlib")  # pytest-xdist cannot report a log that has a lone surrogate
     runs: list[str] = []
@@ -392,11 +390,7 @@ def test_every_exception_and_result_is_answered(
             odd.answer()
             with pytest.raises(ServiceError, match=text):
                 odd.call(operation)
-    with (
-        pytest.raises(TransactionAborted),
-        cluster.transaction(),
-        pytest.raises(ServiceError, match="udcff"),
-    ):
+    with pytest.raises(TransactionAborted), cluster.transaction(), pytest.raises(ServiceError, match="udcff"):
         odd.again()  # a service that calls itself
     assert runs == [operation for operation in expected for _ in range(2)] + ["again", "stammer"]
     host = cluster._node.component(Host)
@@ -489,9 +483,7 @@ def test_operations_of_a_plain_cluster_are_plain_functions(cluster: coordlib.Clu
     assert "tasks" not in cluster._node.component(Host)._hosted
 
 
-def test_a_failed_registration_can_be_repeated(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_registration_can_be_repeated(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """With the same handler, which keeps its restored promises."""
     cluster.host_services()
     shelf, host = Shelf(cluster), cluster._node.component(Host)

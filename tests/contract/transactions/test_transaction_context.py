@@ -27,9 +27,7 @@ def stored(cluster: coordlib.Cluster) -> dict[str, Any]:
 
 
 def _begins_or_ends(frame: FrameType) -> bool:
-    return str(frame.f_globals["__name__"]).startswith(
-        ("coordlib.api.context.scope", "coordlib.api.transactions.")
-    )
+    return str(frame.f_globals["__name__"]).startswith(("coordlib.api.context.scope", "coordlib.api.transactions."))
 
 
 @pytest.mark.threads_only("signal handlers interrupt the main thread")

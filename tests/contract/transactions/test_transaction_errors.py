@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
 def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -> None:
     """The message names examples. The transaction goes on without it."""
-    with pytest.raises(UsageError, match=r"is not a resource: use a class from coordlib\.txn\.resources"):
+    with pytest.raises(UsageError, match=r"is not a resource: use a class from coordlib\.databases"):
         cluster.resource(wrong)
     with cluster.transaction() as tx:
         with pytest.raises(UsageError, match=r"given to cluster\.resource.*connection as `using`"):
@@ -64,9 +64,7 @@ def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) 
     cluster.participant("inventory")(Inventory())
     cluster.host_services()
     with (
-        pytest.raises(
-            TransactionAborted, match=r"prepare\(\) of service 'inventory' returned a str: return bytes"
-        ),
+        pytest.raises(TransactionAborted, match=r"prepare\(\) of service 'inventory' returned a str: return bytes"),
         cluster.transaction(),
     ):
         cluster.service("inventory").reserve()
@@ -78,9 +76,7 @@ def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) 
 @pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_call_to_a_service_without_a_host_has_no_effect(cluster: coordlib.Cluster) -> None:
     """The error says so. A transaction around it can go on."""
-    with pytest.raises(
-        ServiceUnreachable, match=r"no reachable process hosts service 'billing'.* nothing was done"
-    ):
+    with pytest.raises(ServiceUnreachable, match=r"no reachable process hosts service 'billing'.* nothing was done"):
         cluster.service("billing").charge()
     with cluster.transaction():
         with pytest.raises(ServiceUnreachable, match="nothing was done"):

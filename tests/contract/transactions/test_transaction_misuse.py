@@ -44,17 +44,12 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
 
 async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordlib.AsyncCluster) -> None:
     """Otherwise recovery would roll back the branches of the other gtid."""
-    orders, billing = (
-        cluster.resource(Store("orders")),
-        cluster.resource(Store("billing")),
-    )
+    orders, billing = (cluster.resource(Store("orders")), cluster.resource(Store("billing")))
     async with cluster.transaction() as tx:
         for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
             rows.append("row")
         names = {
-            getattr(member.branch, "gtid", b"")
-            for member in tx._scope.work.participants
-            if hasattr(member, "branch")
+            getattr(member.branch, "gtid", b"") for member in tx._scope.work.participants if hasattr(member, "branch")
         }
         assert names == {tx.gtid}
     assert cluster._coordinator.agent.stats()["live"] == 0
@@ -69,10 +64,7 @@ async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coor
 
 def test_a_transaction_that_is_too_large_is_the_callers_mistake(cluster: coordlib.Cluster) -> None:
     files = cluster.map("files")
-    with (
-        pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"),
-        cluster.transaction(timeout=60),
-    ):
+    with pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"), cluster.transaction(timeout=60):
         for number in range(5):
             files[number] = bytes(1_000_000)
     assert not files
@@ -237,9 +229,7 @@ def test_a_plain_transaction_can_be_in_an_async_function(cluster: coordlib.Clust
     assert [thread is threading.main_thread() for thread in threads] == [False]
 
 
-def test_enlisting_twice_returns_the_same_connection(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_enlisting_twice_returns_the_same_connection(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """A second connection would wait for the locks of the first."""
     orders, billing = stores
     local = cluster.resource(Store("local"))
@@ -361,10 +351,7 @@ def test_closing_the_cluster_in_a_transaction_rolls_back(cluster: coordlib.Clust
     """The databases do not keep an open transaction."""
     heard: list[str] = []
     orders = cluster.resource(Store("orders"))
-    with (
-        pytest.raises(ZeroDivisionError if is_failing else ClusterClosed),
-        cluster.transaction() as tx,
-    ):
+    with pytest.raises(ZeroDivisionError if is_failing else ClusterClosed), cluster.transaction() as tx:
         tx.on_abort(functools.partial(heard.append, "aborted"))
         tx.before_commit(functools.partial(heard.append, "asked"))
         tx.enlist(orders).append("row")
@@ -403,10 +390,7 @@ def test_a_conflict_in_an_inner_block_dooms_the_outer_one(cluster: coordlib.Clus
     """Even if it is caught."""
     stock = cluster.map("stock")
     stock.update(a=1, b=1)
-    with (
-        pytest.raises(TransactionAborted, match="inner block raised TransactionConflict"),
-        cluster.transaction(),
-    ):
+    with pytest.raises(TransactionAborted, match="inner block raised TransactionConflict"), cluster.transaction():
         assert stock["a"] == 1
         in_another_thread(lambda: stock.put("b", 2))
         with pytest.raises(TransactionConflict), cluster.transaction():
@@ -443,9 +427,7 @@ def test_savepoints_can_be_nested(cluster: coordlib.Cluster) -> None:
 
 
 @pytest.mark.parametrize("is_inside", [True, False])
-def test_a_savepoint_does_not_drop_the_write_of_another_task(
-    cluster: coordlib.Cluster, is_inside: bool
-) -> None:
+def test_a_savepoint_does_not_drop_the_write_of_another_task(cluster: coordlib.Cluster, is_inside: bool) -> None:
     """A task that began inside of it is undone with it. After the write of another one, nothing commits."""
     stock = cluster.map("stock")
     with suppress(TransactionAborted), cluster.transaction() as tx:

@@ -418,9 +418,7 @@ def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
         assert cluster.map(name).snapshot() == {"key": 1}
 
 
-def test_databases_and_maps_are_committed_together(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_databases_and_maps_are_committed_together(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """One log entry decides for all. `outcome` returns the decision."""
     orders, billing = stores
     stock = cluster.map("stock")
@@ -437,9 +435,7 @@ def test_databases_and_maps_are_committed_together(
     assert orders.log == billing.log == ["prepare", "commit"]
 
 
-def test_a_database_that_refuses_aborts_everything(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_a_database_that_refuses_aborts_everything(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """The other database is rolled back, the map is unchanged, and the error has the cause."""
     orders, billing = stores
     stock = cluster.map("stock")
@@ -452,9 +448,7 @@ def test_a_database_that_refuses_aborts_everything(
     assert (orders.rows, billing.rows, orders.held, "sku" in stock) == ([], [], {}, False)
 
 
-def test_one_database_or_only_readers_need_no_log_entry(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_one_database_or_only_readers_need_no_log_entry(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     orders, billing = stores
     before = entries(cluster)
     with cluster.transaction() as tx:
@@ -471,9 +465,7 @@ def test_one_database_or_only_readers_need_no_log_entry(
     assert "log_entries" not in counters
 
 
-def test_a_branch_that_only_reads_ends_with_its_vote(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_a_branch_that_only_reads_ends_with_its_vote(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """If the reader votes no, the writer does not commit."""
     orders, billing = stores
     with cluster.transaction() as tx:
@@ -508,9 +500,7 @@ def test_branches_of_a_dead_process_are_finished_by_another(cluster: coordlib.Cl
     assert cluster.outcome(b"\0" * 16) == "aborted"
 
 
-def test_a_branch_rolled_back_by_hand_is_reported(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_a_branch_rolled_back_by_hand_is_reported(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """The transaction has committed, and this branch has not. The cluster keeps a record."""
     orders, billing = stores
     orders.at = "commit"
@@ -525,12 +515,8 @@ def test_a_branch_rolled_back_by_hand_is_reported(
 
 @pytest.mark.threads_only("the operation is a plain function")
 @pytest.mark.parametrize("is_first", [True, False], ids=["enlisted first", "enlisted last"])
-@pytest.mark.parametrize(
-    "other", ["database", "same kind", "service", "write", "read", "scan", "counter", "guard"]
-)
-def test_a_resource_that_cannot_prepare_must_be_alone(
-    cluster: coordlib.Cluster, other: str, is_first: bool
-) -> None:
+@pytest.mark.parametrize("other", ["database", "same kind", "service", "write", "read", "scan", "counter", "guard"])
+def test_a_resource_that_cannot_prepare_must_be_alone(cluster: coordlib.Cluster, other: str, is_first: bool) -> None:
     """The call that would combine it with something else is refused, and has no effect."""
     local, second = cluster.resource(OnePhaseStore("local")), cluster.resource(OnePhaseStore("second"))
     orders, stock, calls = cluster.resource(Store("orders")), cluster.map("stock"), list[str]()
@@ -561,9 +547,7 @@ def all_entries(cluster: coordlib.Cluster) -> int:
     return sum(entries(cluster, shard) for shard in cluster._node.shards)
 
 
-def test_stats_count_the_outcomes_of_transactions(
-    cluster: coordlib.Cluster, stores: tuple[Store, Store]
-) -> None:
+def test_stats_count_the_outcomes_of_transactions(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     """Also the kinds of commit, the log entries, and the time of each phase."""
     orders, billing = stores
     stock = cluster.map("stock")

@@ -1,7 +1,7 @@
 """Apply real faults to real processes, and check that coordlib keeps its guarantees.
 
-Exit codes: 0 no violation; 1 violations, with the path of the evidence in the output; 2 not run: wrong arguments, or with
---require all a missing capability of the machine; 130 interrupted.
+Exit codes: 0 no violation; 1 violations, with the path of the evidence in the output; 2 not run: wrong arguments, or
+with --require all a missing capability of the machine; 130 interrupted.
 """
 
 from __future__ import annotations
@@ -48,27 +48,19 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog="faults:\n" + "\n".join(f"  {one.name:<17} {one.description}" for one in FAULTS.values()),
     )
-    parser.add_argument(
-        "--workload", choices=("registers", "bank", "shop", "ids", "aggregates"), default="registers"
-    )
+    parser.add_argument("--workload", choices=("registers", "bank", "shop", "ids", "aggregates"), default="registers")
     parser.add_argument("--minutes", type=float, default=1.0, help="duration of the faults in each run")
     parser.add_argument("--members", type=int, default=3, choices=(3, 5))
     parser.add_argument("--clients", type=int, default=2, choices=range(1, 9))
     parser.add_argument("--shards", type=int, default=1, choices=range(1, 9))
-    parser.add_argument(
-        "--faults", default="", help="separated by commas; default: all that this machine supports"
-    )
+    parser.add_argument("--faults", default="", help="separated by commas; default: all that this machine supports")
     parser.add_argument("--seed", type=int, default=0, help="for the choice of faults; 0: a random one")
     parser.add_argument("--runs", type=int, default=1, help="number of runs, with consecutive seeds")
     parser.add_argument("--network", choices=("auto", "netns", "proxy"), default="auto")
     parser.add_argument("--log", choices=("etcd",), help="keep the log in three etcd servers")
-    parser.add_argument(
-        "--from", dest="commit", help="start with the library of this commit, for the fault `upgrade`"
-    )
+    parser.add_argument("--from", dest="commit", help="start with the library of this commit, for the fault `upgrade`")
     parser.add_argument("--require", choices=("all",), help="fail if this machine lacks a capability")
-    parser.add_argument(
-        "--dir", type=Path, default=Path("/var/tmp"), help="a directory on a disk, not in memory"
-    )
+    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="a directory on a disk, not in memory")
     parser.add_argument("--sabotage", default="", help=argparse.SUPPRESS)
     return parser
 
@@ -85,9 +77,7 @@ async def _check_out(commit: str, directory: Path) -> Path:
     """Put the library as of a commit into a new directory, and return that."""
     archive = str(directory.absolute().with_suffix(".tar"))
     try:
-        await command(
-            "git", "-C", str(CURRENT_BUILD), "archive", "-o", archive, commit, "coordlib", "transports"
-        )
+        await command("git", "-C", str(CURRENT_BUILD), "archive", "-o", archive, commit, "coordlib", "transports")
     except CommandError as error:
         raise _NotRun(f"--from {commit}: {error}") from error
     directory.mkdir()
@@ -121,9 +111,7 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
         asyncio.get_running_loop().add_signal_handler(stopping, task.cancel)
     variants = [options.workload != "registers", bool(options.log), options.shards > 1]
     if sum(variants) > 1 and (options.workload != "aggregates" or options.shards > 1):
-        raise _NotRun(
-            "choose only one of --workload, --log and --shards; only aggregates can be combined with --log"
-        )
+        raise _NotRun("choose only one of --workload, --log and --shards; only aggregates can be combined with --log")
     known = faults_of(options.workload, has_etcd=bool(options.log), has_shards=options.shards > 1)
     first_build = CURRENT_BUILD
     if options.commit is not None:

@@ -1,8 +1,8 @@
 """The program of each process in a run: an application that starts a member, or a client.
 
-It reads JSON lines from standard input: first its settings, then requests {"id", "do", ...}. It writes one line to standard
-output for each reply. It ends at the end of its input, and is killed when its parent dies. If the handle has stopped for good,
-the process ends with exit code 3, and logs the error. No fault may cause that.
+It reads JSON lines from standard input: first its settings, then requests {"id", "do", ...}. It writes one line to
+standard output for each reply. It ends at the end of its input, and is killed when its parent dies. If the handle has
+stopped for good, the process ends with exit code 3, and logs the error. No fault may cause that.
 """
 
 from __future__ import annotations

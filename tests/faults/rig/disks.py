@@ -1,7 +1,7 @@
 """The place of a member's data directory: a plain directory, or a small filesystem with faults.
 
-The filesystem is ext4 in a file, on a loop device. A large file beside the data fills it. An ioctl cuts its power: it shuts the
-filesystem down without flushing its log, so data that was not fsynced is lost. Needs root.
+The filesystem is ext4 in a file, on a loop device. A large file beside the data fills it. An ioctl cuts its power: it
+shuts the filesystem down without flushing its log, so data that was not fsynced is lost. Needs root.
 
 Source: FS_IOC_SHUTDOWN with FSOP_GOING_FLAGS_NOLOGFLUSH, as xfstests' `godown`.
 """
@@ -163,7 +163,8 @@ class LoopDisk:
 
     async def restore_power(self) -> bool:
         """
-        Mount the filesystem again. No process may use it any more. Return whether unsynced data was lost, as it must be.
+        Mount the filesystem again. No process may use it any more. Return whether unsynced data was lost, as it must
+        be.
 
         Raises:
             CommandError: It cannot be mounted.

@@ -2,8 +2,8 @@
 
 A fault of a host hits its application and its member together. Others hit only one of the two.
 
-Faults of processes and disks are applied one after another. So are faults of the network, at the same time. So a member may be
-killed while others are cut off, but no process has two faults of the first kind at once.
+Faults of processes and disks are applied one after another. So are faults of the network, at the same time. So a member
+may be killed while others are cut off, but no process has two faults of the first kind at once.
 """
 
 from __future__ import annotations
@@ -71,7 +71,11 @@ class Effect:
 
 
 class Nemesis:
-    """The fleet and the random generator for the faults. With `is_idle`, network faults do nothing, to test the report."""
+    """
+    The fleet and the random generator for the faults.
+
+    With `is_idle`, network faults do nothing, to test the report.
+    """
 
     def __init__(self, fleet: Fleet, rng: random.Random, *, is_idle: bool = False) -> None:
         self.fleet = fleet
@@ -96,9 +100,7 @@ class Nemesis:
 
     async def cut(self, links: set[Link]) -> Effect:
         """Cut these links for a while."""
-        return await self.network(
-            lambda: self.fleet.network.cut(set() if self.is_idle else links), CUT_SECONDS
-        )
+        return await self.network(lambda: self.fleet.network.cut(set() if self.is_idle else links), CUT_SECONDS)
 
     async def network(self, begin: Callable[[], Awaitable[None]], seconds: tuple[float, float]) -> Effect:
         """Begin a fault of the network, and heal it after a while."""
@@ -109,10 +111,7 @@ class Nemesis:
                 await asyncio.sleep(self.rng.uniform(*seconds))
             finally:
                 seen = await self.fleet.network.heal()
-        return Effect(
-            seen.number > 0,
-            {seen.unit: seen.number, "leader changes": self.fleet.leaders_seen - leaders},
-        )
+        return Effect(seen.number > 0, {seen.unit: seen.number, "leader changes": self.fleet.leaders_seen - leaders})
 
 
 # -- processes ---------------------------------------------------------------------------------------------
@@ -190,9 +189,7 @@ async def _pause_application(nemesis: Nemesis) -> Effect:
     return await _pause_for(fleet, name, [fleet.processes[name]], _pause_seconds(nemesis))
 
 
-async def _pause_for(
-    fleet: Fleet, name: str, processes: list[Process | MemberProcess], seconds: float
-) -> Effect:
+async def _pause_for(fleet: Fleet, name: str, processes: list[Process | MemberProcess], seconds: float) -> Effect:
     """Pause processes of a host. Its application is among them, and measures the pause."""
     await fleet.processes[name].do("measure")
     for process in processes:
@@ -283,9 +280,7 @@ async def _operate(nemesis: Nemesis) -> Effect:
     machine, _ = load_backup(read_backup(path), MemoryEvents())
     machine.check_invariants()
     if machine.applied_index < answer["written"]:
-        fleet.violations.append(
-            f"a backup has revision {machine.applied_index}, but began after {answer['written']}"
-        )
+        fleet.violations.append(f"a backup has revision {machine.applied_index}, but began after {answer['written']}")
     return Effect(True, {"transfers" if answer["leader"] else "transfers refused": 1, "backups": 1})
 
 
@@ -395,9 +390,7 @@ async def _power_cut_all(nemesis: Nemesis) -> Effect:
 async def _kill_soon(nemesis: Nemesis, spared: str) -> Effect:
     """Kill a member at some point of a change, and restart it."""
     await asyncio.sleep(nemesis.rng.uniform(0.0, CHANGE_SECONDS))
-    return await _kill(
-        nemesis, [nemesis.rng.choice([name for name in nemesis.fleet.members if name != spared])]
-    )
+    return await _kill(nemesis, [nemesis.rng.choice([name for name in nemesis.fleet.members if name != spared])])
 
 
 async def _join_empty(nemesis: Nemesis, name: str) -> None:
@@ -636,9 +629,7 @@ def ring(names: list[str]) -> set[Link]:
     """
     count = len(names)
     heard = count // 2
-    steps = (
-        [*range(1, heard // 2 + 1), *range(-(heard // 2), 0)] if heard % 2 == 0 else list(range(1, heard + 1))
-    )
+    steps = [*range(1, heard // 2 + 1), *range(-(heard // 2), 0)] if heard % 2 == 0 else list(range(1, heard + 1))
     kept = {(names[(at + step) % count], names[at]) for at in range(count) for step in steps}
     return links_between(names, names) - kept
 
@@ -661,9 +652,7 @@ async def _reset(nemesis: Nemesis) -> Effect:
     links = links_between(some, fleet.members)
     await fleet.stats()
     before = fleet.connections_lost
-    effect = await nemesis.network(
-        lambda: fleet.network.reset(set() if nemesis.is_idle else links), RESET_SECONDS
-    )
+    effect = await nemesis.network(lambda: fleet.network.reset(set() if nemesis.is_idle else links), RESET_SECONDS)
     await fleet.stats()
     lost = fleet.connections_lost - before
     counts = {**effect.counts, "connections lost by members": lost}
@@ -700,14 +689,10 @@ FAULTS: Final = {
         Fault("kill-several", NODES, "kill -9 of the hosts of two members or more, not all", _kill_several),
         Fault("kill-all", NODES, "kill -9 of the hosts of all members", _kill_all),
         Fault("kill-member", NODES, "kill -9 of a member, which its application restarts", _kill_member),
-        Fault(
-            "kill-application", NODES, "kill -9 of an application, but not of its member", _kill_application
-        ),
+        Fault("kill-application", NODES, "kill -9 of an application, but not of its member", _kill_application),
         Fault("pause", NODES, "SIGSTOP of a host for 0.1 to 8 s", _pause),
         Fault("pause-member", NODES, "the same for a member, whose application must go on", _pause_member),
-        Fault(
-            "pause-application", NODES, "the same for an application, but not its member", _pause_application
-        ),
+        Fault("pause-application", NODES, "the same for an application, but not its member", _pause_application),
         Fault("restart-all", NODES, "regular shutdown of all members, at once or one by one", _restart_all),
         Fault("upgrade", NODES, "with --from: a rolling upgrade, and next time a rollback", _upgrade),
         Fault("operate", NODES, "a transfer of the leadership, then a backup", _operate),
@@ -723,22 +708,12 @@ FAULTS: Final = {
         Fault("cut-two-way", NETWORK, "cut off a minority, with some clients", _cut_two_way),
         Fault("isolate-leader", NETWORK, "cut off the leader, in both directions or one", _isolate_leader),
         Fault("ring", NETWORK, "each member hears a different majority", _ring),
-        Fault(
-            "bridge",
-            NETWORK,
-            "cut off two halves from each other, but not from one member between them",
-            _bridge,
-        ),
+        Fault("bridge", NETWORK, "cut off two halves from each other, but not from one member between them", _bridge),
         Fault("reset", NETWORK, "TCP resets of connections", _reset),
         Fault("hold", NETWORK, "hold all messages of members, then deliver them in a burst", _hold),
         Fault("slow", NETWORK, "slow down all messages of members", _slow),
         Fault("etcd-kill", NODES, "kill -9 of etcd's leader", _kill_etcd),
-        Fault(
-            "etcd-kill-both",
-            NODES,
-            "the same, and of the leading member",
-            partial(_kill_etcd, with_member=True),
-        ),
+        Fault("etcd-kill-both", NODES, "the same, and of the leading member", partial(_kill_etcd, with_member=True)),
         Fault("etcd-kill-all", NODES, "kill -9 of all etcd servers", partial(_kill_etcd, is_all=True)),
         Fault("etcd-pause", NODES, "SIGSTOP of etcd's leader", _pause_etcd),
         Fault("etcd-lease", NODES, "SIGSTOP of the leading member beyond its lease", _lose_lease),
@@ -753,9 +728,7 @@ FAULTS: Final = {
         Fault("reload-service", NODES, "HUP of a web server", partial(_replace_workers, by_reload=True)),
         Fault("lose-http", NETWORK, "responses are lost", partial(_disturb_requests, how="lose")),
         Fault("double-http", NETWORK, "requests arrive twice", partial(_disturb_requests, how="double")),
-        Fault(
-            "delay-http", NETWORK, "requests or responses are late", partial(_disturb_requests, how="delay")
-        ),
+        Fault("delay-http", NETWORK, "requests or responses are late", partial(_disturb_requests, how="delay")),
     )
 }
 
@@ -763,7 +736,11 @@ _KILLS: Final = ("kill-leader", "kill-random", "kill-several", "kill-client")
 
 
 def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
-    """The names of the faults for a workload. With etcd there are no disks. With etcd or shards, members bypass the proxies."""
+    """
+    The names of the faults for a workload.
+
+    With etcd there are no disks. With etcd or shards, members bypass the proxies.
+    """
     if workload == "bank":
         return [*_KILLS, "kill-database", "cut-one-way", "isolate-leader", "cut-database"]
     of_shop = [name for name in FAULTS if name.endswith(("-worker", "-service", "-http"))]
@@ -776,11 +753,7 @@ def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     names = [name for name in FAULTS if not name.endswith(("-client", "-database")) and name not in of_shop]
     names.remove("upgrade")  # it needs an earlier build
     if has_etcd:
-        return [
-            name
-            for name in names
-            if name.startswith(("etcd-", "kill-", "pause", "restart-", "operate", "clock"))
-        ]
+        return [name for name in names if name.startswith(("etcd-", "kill-", "pause", "restart-", "operate", "clock"))]
     if has_shards:
         return [name for name in names if name.startswith(("kill-", "pause", "restart-"))]
     return [name for name in names if not name.startswith("etcd-")]

@@ -226,12 +226,7 @@ class Fleet:
         endpoints = self.network.endpoints(name)
         if name in self.clients:
             arguments |= {"cluster": CLUSTER, "name": incarnation}
-            return {
-                "kind": "client",
-                "positional": [list(endpoints.values())],
-                "arguments": arguments,
-                **common,
-            }
+            return {"kind": "client", "positional": [list(endpoints.values())], "arguments": arguments, **common}
         arguments |= {"node": name, "members": endpoints, "data_dir": str(self.disks[name].data_dir)}
         arguments["shards"] = self.shards
         if self.etcd is not None:
@@ -318,10 +313,7 @@ class Fleet:
                 return
             if loop.time() > deadline:
                 raise LivenessError(f"the change of members does not end ({method} {arguments}): {states}")
-            if (
-                states is None
-                or (await client.do("members", method=method, arguments=arguments))["states"] == states
-            ):
+            if states is None or (await client.do("members", method=method, arguments=arguments))["states"] == states:
                 await asyncio.sleep(0.05)
 
     async def await_write(self, name: str) -> None:
@@ -367,9 +359,7 @@ class Fleet:
         for name, process in self.processes.items():
             answer = await process.do("unload", timeout_seconds=60)
             if answer["stuck"]:
-                self.violations.append(
-                    f"{name}: operations that never ended, in {', '.join(answer['stuck'])}"
-                )
+                self.violations.append(f"{name}: operations that never ended, in {', '.join(answer['stuck'])}")
             for kind, count in answer["errors"].items():
                 self.errors[kind] = self.errors.get(kind, 0) + count
 
@@ -451,9 +441,7 @@ class Fleet:
         while True:
             stats = await self.stats(5.0)
             facts = {
-                name: tuple(
-                    (shard.get("applied_index"), shard.get("leader")) for shard in one.get("shards", [one])
-                )
+                name: tuple((shard.get("applied_index"), shard.get("leader")) for shard in one.get("shards", [one]))
                 for name, one in stats.items()
             }
             if (
@@ -483,6 +471,4 @@ class Fleet:
                         if process is application
                         else f"the member of {name} ended unexpectedly"
                     )
-                    self.violations.append(
-                        "\n    ".join([what, *application.log_since_start().splitlines()[-5:]])
-                    )
+                    self.violations.append("\n    ".join([what, *application.log_since_start().splitlines()[-5:]]))

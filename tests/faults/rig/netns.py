@@ -65,16 +65,22 @@ class NamespaceNetwork:
         return self._address[name]
 
     async def move(self, name: str) -> None:
-        """Give a namespace a new address, as a new pod gets one. Nobody answers at the old address, not even with a reset."""
+        """
+        Give a namespace a new address, as a new pod gets one.
+
+        Nobody answers at the old address, not even with a reset.
+        """
         number = 1 + max(int(address.rpartition(".")[2]) for address in self._address.values())
         self._address[name] = f"10.77.0.{number}"
         await command("ip", "-n", self._space(name), "addr", "flush", "dev", "eth0")
-        await command(
-            "ip", "-n", self._space(name), "addr", "add", f"{self._address[name]}/24", "dev", "eth0"
-        )
+        await command("ip", "-n", self._space(name), "addr", "add", f"{self._address[name]}/24", "dev", "eth0")
 
     async def publish(self, name: str, port: int) -> None:
-        """Let other namespaces reach a member at this port, as `docker run --publish` does. Its own namespace cannot."""
+        """
+        Let other namespaces reach a member at this port, as `docker run --publish` does.
+
+        Its own namespace cannot.
+        """
         rule = f"tcp dport {port} dnat to {self._address[name]}:{PORT}"
         chain = f"chain ports {{\ntype nat hook prerouting priority -100;\n{rule}\n}}"
         await self._nft(name, f"table ip published {{\n{chain}\n}}\n")
@@ -122,14 +128,7 @@ class NamespaceNetwork:
 
     async def _tc(self, name: str, verb: str, shape: Sequence[str]) -> str:
         return await command(
-            *self.prefix(name),
-            "tc",
-            "qdisc",
-            verb,
-            "dev",
-            "eth0",
-            "root",
-            *(["tbf", *shape] if shape else []),
+            *self.prefix(name), "tc", "qdisc", verb, "dev", "eth0", "root", *(["tbf", *shape] if shape else [])
         )
 
     async def _queue_facts(self, name: str) -> dict[str, int]:

@@ -1,7 +1,8 @@
 """A network of proxies on the loopback interface. It needs no privileges.
 
-There is one listener for each ordered pair of processes. So a proxy knows both ends of each connection, and each direction can
-have its own faults. A client may learn the endpoints that one member uses for the others, and then use that member's proxies.
+There is one listener for each ordered pair of processes. So a proxy knows both ends of each connection, and each
+direction can have its own faults. A client may learn the endpoints that one member uses for the others, and then use
+that member's proxies.
 
 Database servers on Unix sockets can take part. Each process reaches one through its own socket.
 """
@@ -83,11 +84,7 @@ class ProxyNetwork:
     async def open(self) -> None:
         for opener, target in self._directions:
             if target in self._members:
-                server = await asyncio.start_server(
-                    functools.partial(self._accept, (opener, target)),
-                    "127.0.0.1",
-                    0,
-                )
+                server = await asyncio.start_server(functools.partial(self._accept, (opener, target)), "127.0.0.1", 0)
                 self._listeners[opener, target] = server
                 self._ports[opener, target] = server.sockets[0].getsockname()[1]
             elif target in self._servers and opener not in self._servers:
@@ -158,11 +155,7 @@ class ProxyNetwork:
             self._connections.discard(connection)
 
     async def _pass(
-        self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        direction: _Direction,
-        connection: _Connection,
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: _Direction, connection: _Connection
     ) -> None:
         loop = asyncio.get_running_loop()
         try:

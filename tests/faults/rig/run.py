@@ -103,10 +103,7 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
     rng = random.Random(settings.seed)
     directory = workspace.directory / f"run-{settings.seed}"
     directory.mkdir()
-    async with (
-        _databases(settings) as databases,
-        _fleet(settings, workspace, directory, rng, databases) as fleet,
-    ):
+    async with _databases(settings) as databases, _fleet(settings, workspace, directory, rng, databases) as fleet:
 
         async def under_faults() -> None:
             await fleet.start()
@@ -213,8 +210,7 @@ async def _apply_faults(settings: Settings, fleet: Fleet, rng: random.Random, ou
     is_idle = NO_EFFECT in settings.sabotage
     # Each group has its own generator, so that its choices do not depend on the other group's timing.
     nemeses = {
-        group: Nemesis(fleet, random.Random(rng.randrange(1 << 62)), is_idle=is_idle)
-        for group in (NODES, NETWORK)
+        group: Nemesis(fleet, random.Random(rng.randrange(1 << 62)), is_idle=is_idle) for group in (NODES, NETWORK)
     }
     deadline = monotonic() + settings.seconds
     tasks = [
@@ -233,13 +229,12 @@ async def _apply_faults(settings: Settings, fleet: Fleet, rng: random.Random, ou
         await asyncio.sleep(left)
 
 
-async def _apply_in_turn(
-    faults: Sequence[Fault], nemesis: Nemesis, deadline: float, outcome: Outcome
-) -> None:
+async def _apply_in_turn(faults: Sequence[Fault], nemesis: Nemesis, deadline: float, outcome: Outcome) -> None:
     """
     Apply all faults one after another, each at least once. Repeat in a new order until the deadline.
 
-    A fault can miss: a slow link delays nothing while its host is down. So then repeat those that have had no effect yet.
+    A fault can miss: a slow link delays nothing while its host is down. So then repeat those that have had no effect
+    yet.
     """
 
     async def apply_round(faults: Sequence[Fault], until: float) -> None:
@@ -273,9 +268,7 @@ async def _check_progress(fleet: Fleet) -> None:
         if not stuck:
             return
         if monotonic() > deadline:
-            raise LivenessError(
-                f"there is no fault, but {', '.join(stuck)} make no progress: {before}, {after}"
-            )
+            raise LivenessError(f"there is no fault, but {', '.join(stuck)} make no progress: {before}, {after}")
         await asyncio.sleep(0.1)
 
 
@@ -284,10 +277,7 @@ def _errors_in_logs(logs: Path) -> list[str]:
     found = []
     for path in sorted(logs.glob("*.log")):
         for line in path.read_text("utf-8", "replace").splitlines():
-            if any(
-                word in line
-                for word in ("Traceback", "InvariantViolation", "StorageCorrupt", "a bug in coordlib")
-            ):
+            if any(word in line for word in ("Traceback", "InvariantViolation", "StorageCorrupt", "a bug in coordlib")):
                 found.append(f"in the log of {path.stem}: {line}")
     return found[:20]
 

@@ -1,7 +1,7 @@
 """Build and control the library in front of libc (shim.c).
 
-It is loaded into each application, and into the member that inherits its environment. While they run, this module can make
-their fsync calls fail, or shift their wall clock. Needs a C compiler.
+It is loaded into each application, and into the member that inherits its environment. While they run, this module can
+make their fsync calls fail, or shift their wall clock. Needs a C compiler.
 """
 
 from __future__ import annotations
@@ -16,14 +16,7 @@ from typing import Final
 __all__ = ["Shim", "ShimError", "build"]
 
 SOURCE: Final = Path(__file__).with_name("shim.c")
-_FIELDS: Final = (
-    "wall_shift_ns",
-    "sync_delay_ns",
-    "sync_errno",
-    "wall_reads",
-    "syncs_slowed",
-    "syncs_failed",
-)
+_FIELDS: Final = ("wall_shift_ns", "sync_delay_ns", "sync_errno", "wall_reads", "syncs_slowed", "syncs_failed")
 _LAYOUT: Final = struct.Struct(f"={len(_FIELDS)}q")
 _NUMBER: Final = struct.Struct("=q")
 

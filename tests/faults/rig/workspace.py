@@ -1,7 +1,7 @@
 """Resources of a run on this machine, and their removal: a directory, processes, network namespaces, mounts.
 
-All names of a run begin with its tag, `coordlib-nemesis-PID-STARTED`. So a later run can remove the resources of a killed run,
-and leaves those of a running one alone.
+All names of a run begin with its tag, `coordlib-nemesis-PID-STARTED`. So a later run can remove the resources of a
+killed run, and leaves those of a running one alone.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ def use_own_mounts() -> None:
     """
     Move this process to a new mount namespace, if it has the privilege.
 
-    Other processes do not see its mounts. So they cannot keep a filesystem alive after a simulated power failure, and no mount
-    remains after the run. If another process unmounts something, it disappears here, too.
+    Other processes do not see its mounts. So they cannot keep a filesystem alive after a simulated power failure, and
+    no mount remains after the run. If another process unmounts something, it disappears here, too.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_NEW_MOUNTS) == 0:

@@ -20,9 +20,7 @@ from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
 
 
-def test_a_client_key_runs_an_application_but_not_the_cluster(
-    three: Members, cli: CommandLine, tmp_path: Path
-) -> None:
+def test_a_client_key_runs_an_application_but_not_the_cluster(three: Members, cli: CommandLine, tmp_path: Path) -> None:
     cli.use(three)
     with coordlib.connect(secret=cli("keys client orders")) as client:
         with client.lock("x"), client.transaction():
@@ -70,10 +68,7 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
         until(lambda: eventual["k"] == 2)
         assert "refused a client" not in caplog.text
 
-        with (
-            pytest.raises(PermissionDenied, match="'dashboard' does not allow"),
-            reader.transaction(),
-        ):
+        with pytest.raises(PermissionDenied, match="'dashboard' does not allow"), reader.transaction():
             reader.map("m")["k"] = 3
 
         def export() -> None:
@@ -114,19 +109,13 @@ def test_a_read_only_client_does_not_pass_eventual_maps_on_to_its_next_member(
     assert "refused a client" not in caplog.text
 
 
-def test_holders_of_different_keys_and_of_the_secret_share_a_transaction(
-    solo: Members, cli: CommandLine
-) -> None:
+def test_holders_of_different_keys_and_of_the_secret_share_a_transaction(solo: Members, cli: CommandLine) -> None:
     cli.use(solo)
     with (
         coordlib.connect(secret=cli("keys client orders")) as orders,
         coordlib.connect(secret=cli("keys client stock --expires 1h")) as stock,
     ):
-        for caller, callee in (
-            (orders, stock),
-            (orders, solo.clusters["solo"]),
-            (solo.clusters["solo"], stock),
-        ):
+        for caller, callee in ((orders, stock), (orders, solo.clusters["solo"]), (solo.clusters["solo"], stock)):
 
             def serve(header: str, callee: coordlib.Cluster = callee) -> str:
                 with callee.join_transaction(header, "Reserve") as joined:
@@ -168,9 +157,7 @@ def test_a_read_only_key_reaches_every_shard(cli: CommandLine, tmp_path: Path) -
                     reader.map(name).clear()
 
 
-def test_a_connected_client_is_told_that_its_key_has_expired(
-    solo: Members, cli: CommandLine, tmp_path: Path
-) -> None:
+def test_a_connected_client_is_told_that_its_key_has_expired(solo: Members, cli: CommandLine, tmp_path: Path) -> None:
     ahead_ms = 0
     with patch.object(MemberDriver, "wall_clock", staticmethod(lambda: wall_ms() + ahead_ms)):
         solo.close()

@@ -49,12 +49,7 @@ def test_doctor_finds_no_problem_on_a_good_machine(tmp_path: Path, cli: CommandL
     """It measures the disk, warns of an even number of members, and leaves nothing behind."""
     cli.use(Members(["a", "b"], tmp_path / "not" / "yet"), "a")
     out = cli("doctor")
-    for words in (
-        "has CURVE",
-        "address is free",
-        "fdatasync takes",
-        "2 members tolerate no more",
-    ):
+    for words in ("has CURVE", "address is free", "fdatasync takes", "2 members tolerate no more"):
         assert words in out
     assert "FAIL" not in out
     assert list(tmp_path.iterdir()) == []

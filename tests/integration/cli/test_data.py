@@ -38,9 +38,7 @@ def test_bad_values_are_explained(cluster: Cluster, cli: CommandLine) -> None:
     assert "JSON object" in cli.refusal("stream append order-1 Paid 7")
 
 
-def test_stream_appends_reads_and_follows(
-    cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stream_appends_reads_and_follows(cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
     assert cli("stream append order-1 Placed {}") == "1"
     assert cli("""stream append order-1 Paid '{"amount": 7}' --expected 1""") == "2"
     cli("stream append order-1 Paid {} --expected 1", 2)

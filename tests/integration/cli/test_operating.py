@@ -51,9 +51,7 @@ def numbers(cluster: coordlib.Cluster) -> tuple[int, ...]:
         return grant.token, cluster.ids().mint(), cluster.map("later").put("key", 1)
 
 
-def test_a_restore_has_all_data_and_repeats_no_number(
-    solo: Members, cli: CommandLine, tmp_path: Path
-) -> None:
+def test_a_restore_has_all_data_and_repeats_no_number(solo: Members, cli: CommandLine, tmp_path: Path) -> None:
     """Not even if the same backup is restored twice."""
     file = tmp_path / "backup"
     fill(solo.clusters["solo"])
@@ -72,9 +70,7 @@ def test_a_restore_has_all_data_and_repeats_no_number(
         solo.start(["solo"])
         check(solo.clusters["solo"])
         assert not solo.clusters["solo"].map("later")
-        assert [new > old for new, old in zip(numbers(solo.clusters["solo"]), before, strict=True)] == [
-            True
-        ] * 3
+        assert [new > old for new, old in zip(numbers(solo.clusters["solo"]), before, strict=True)] == [True] * 3
 
 
 @pytest.mark.parametrize(
@@ -98,9 +94,7 @@ def test_a_backup_streams_through_pipes_and_a_truncated_stream_changes_nothing(
     check(solo.clusters["solo"])
 
 
-def test_a_backup_passes_through_a_named_pipe(
-    cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path
-) -> None:
+def test_a_backup_passes_through_a_named_pipe(cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     with ThreadPoolExecutor() as pool:
         pieces = pool.submit(read_backup, str(pipe))
@@ -221,7 +215,11 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli
 
 @pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])
 def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
-    """Its connections stay open. The write that met the hanging leader is executed once. Its own application goes on."""
+    """
+    Its connections stay open.
+
+    The write that met the hanging leader is executed once. Its own application goes on.
+    """
     name = three.clusters["a"].stats()["leader"]
     other = three.clusters["b" if name == "a" else "a"]
     driver = member_of(three.clusters[name])

@@ -1,7 +1,8 @@
 """
 Each release leaves a data directory and a backup in `releases/`, and every later version must read them.
 
-`python -m tests.integration.cli.test_releases` writes the files of the current version. Never rewrite those of a published one.
+`python -m tests.integration.cli.test_releases` writes the files of the current version. Never rewrite those of a
+published one.
 """
 
 from __future__ import annotations

@@ -86,9 +86,7 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
-def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(
-    cluster: Cluster, send: Any
-) -> None:
+def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster, send: Any) -> None:
     """Here the outer shell dies immediately, while the job that it has started is still cleaning up."""
     job = "trap 'trap : TERM; echo cleaning up; until read line; do :; done; exit' TERM; sleep 1000 & echo ready; wait"
     script = f'trap "echo noted" USR1; exec 3<&0; sh -c "{job}" <&3 & wait; wait; echo next'
@@ -141,17 +139,7 @@ def test_killing_the_process_group_kills_the_whole_command() -> None:
 def test_at_a_terminal_the_command_can_read_and_gets_ctrl_c() -> None:
     primary, terminal = pty.openpty()
     login = "import os, sys; os.login_tty(0); os.execv(sys.argv[1], sys.argv[1:])"
-    command = [
-        sys.executable,
-        "-c",
-        login,
-        *RUN,
-        "a",
-        "--",
-        "sh",
-        "-c",
-        "read word; echo got-$word; exec sleep 1000",
-    ]
+    command = [sys.executable, "-c", login, *RUN, "a", "--", "sh", "-c", "read word; echo got-$word; exec sleep 1000"]
     with subprocess.Popen(command, stdin=terminal) as wrapper, open(primary, "r+b", buffering=0) as user:
         os.close(terminal)
         user.write(b"it\n")

@@ -52,9 +52,7 @@ def check(cluster: coordlib.Cluster, tokens: list[int]) -> None:
 
 
 def test_the_page_and_the_metrics_show_every_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "coordlib.node.member.leadership.STALLS_MAX", 1000
-    )  # a busy machine is no problem here
+    monkeypatch.setattr("coordlib.node.member.leadership.STALLS_MAX", 1000)  # a busy machine is no problem here
     with coordlib.local(shards=2) as cluster, site_of(cluster.asgi(token=TOKEN, read_only=False)) as site:
         tokens = fill(cluster)
         overview = site.overview()
@@ -86,9 +84,7 @@ def test_an_interrupted_change_of_members_can_be_repeated() -> None:
         until(lambda: all("new" in shard["members"] for shard in cluster.stats()["shards"]))
         with pytest.raises(coordlib.ConditionFailed, match="would both listen"):
             members.add("other", "memory://new-shard-1", timeout=0)
-        first.run(
-            ask_gen(first, RequestKind.COMMAND, machine.MemberRegistry.request.encode((), ["new"], (), ()))
-        )
+        first.run(ask_gen(first, RequestKind.COMMAND, machine.MemberRegistry.request.encode((), ["new"], (), ())))
         until(lambda: "new" not in cluster.stats()["members"])
         assert "new" in [member.name for member in members.list()]
         members.remove("new")

@@ -30,9 +30,7 @@ def environment(three: Members, cli: CommandLine) -> Members:
 
 def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cli: CommandLine) -> None:
     """A leader, two followers, indexes and sessions. The exit code is 0, and there are no problems."""
-    until(
-        lambda: all(m["is_up"] for c in environment.clusters.values() for m in c.stats()["members"].values())
-    )
+    until(lambda: all(m["is_up"] for c in environment.clusters.values() for m in c.stats()["members"].values()))
     # A follower applies an entry a moment after the leader.
     until(lambda: all(cluster.stats()["sessions"] == 3 for cluster in environment.clusters.values()))
     out = cli("status")
@@ -40,16 +38,12 @@ def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cl
     rows = [line.split() for line in out.splitlines() if line[:2] in ("a ", "b ", "c ")]
     assert sorted(row[1] for row in rows) == ["follower", "follower", "leader"]
     assert all(int(number) > 0 for row in rows for number in row[2:5])
-    assert {"3"} == {
-        row[6] for row in rows
-    }  # one session for each member's application, and none for this command
+    assert {"3"} == {row[6] for row in rows}  # one session for each member's application, and none for this command
     assert sorted(environment.endpoints.values()) == sorted(row[-1] for row in rows)
     assert "problems" not in out
 
 
-def test_status_learns_the_other_members_from_one_endpoint(
-    three: Members, cli: CommandLine, tmp_path: Path
-) -> None:
+def test_status_learns_the_other_members_from_one_endpoint(three: Members, cli: CommandLine, tmp_path: Path) -> None:
     """--endpoints, --cluster and a secret file are enough. With --json it prints the members' complete status."""
     (tmp_path / "secret").write_text(f"# of the tests\n{three.secret}\n")
     cli.set(secret=OTHER_SECRET)  # the argument overrides it
@@ -178,9 +172,7 @@ def test_locks_shows_and_breaks_a_lock(cluster: Cluster, cli: CommandLine) -> No
     assert grant and grant.lost and not cluster.lock("report").locked()
 
 
-def test_a_lease_can_be_released_with_the_command_that_break_suggests(
-    cluster: Cluster, cli: CommandLine
-) -> None:
+def test_a_lease_can_be_released_with_the_command_that_break_suggests(cluster: Cluster, cli: CommandLine) -> None:
     assert cluster.lease("nightly report").acquire(ttl=600)
     cli(cli("locks break 'nightly report'").split("`")[1].removeprefix("coordlib "))
     assert cluster.lease("nightly report").remaining() is None
@@ -237,7 +229,11 @@ def config_of(directory: Path) -> Path:
 
 
 def test_serve_runs_until_a_signal_and_restarts_from_its_disk(tmp_path: Path, cli: CommandLine) -> None:
-    """It prints one line when it is ready. Both SIGTERM and SIGINT stop it. `status` reads the same file of settings."""
+    """
+    It prints one line when it is ready.
+
+    Both SIGTERM and SIGINT stop it. `status` reads the same file of settings.
+    """
     config = config_of(tmp_path)
     for number, term in ((signal.SIGTERM, 1), (signal.SIGINT, 2)):
         with closing(Served(tmp_path, f"--config {config}")) as served:
@@ -250,9 +246,7 @@ def test_serve_runs_until_a_signal_and_restarts_from_its_disk(tmp_path: Path, cl
 
 def test_arguments_of_serve_override_the_environment(tmp_path: Path, cli: CommandLine) -> None:
     cli.set(secret=OTHER_SECRET, cluster="other", node="solo")
-    with closing(
-        Served(tmp_path, f"--cluster shop --members solo={free_endpoint()} --data-dir data")
-    ) as served:
+    with closing(Served(tmp_path, f"--cluster shop --members solo={free_endpoint()} --data-dir data")) as served:
         assert "cluster 'shop'" in served.first_line()
         assert (tmp_path / "data").is_dir()
         served.stop()
@@ -280,11 +274,7 @@ def test_serve_answers_probes_while_it_waits_for_the_others(tmp_path: Path, cli:
 
 def test_serve_explains_a_bad_http_address(solo: Members, tmp_path: Path, cli: CommandLine) -> None:
     taken = solo.endpoints["solo"].removeprefix("tcp://")
-    for address, words in (
-        ("7480", "must look like"),
-        (":70000", "must look like"),
-        (taken, "another address"),
-    ):
+    for address, words in (("7480", "must look like"), (":70000", "must look like"), (taken, "another address")):
         assert words in cli.refusal(f"serve --config {config_of(tmp_path)} --http {address}")
 
 

@@ -13,15 +13,7 @@ from coordlib import Cluster
 from coordlib.api.base import ask_gen
 from coordlib.cli import tx
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.txn.gtid import (
-    BranchName,
-    bqual_text,
-    cluster_tag,
-    join_gtid,
-    node_tag,
-    postgresql_gid,
-    resource_tag,
-)
+from coordlib.txn.gtid import BranchName, bqual_text, cluster_tag, join_gtid, node_tag, postgresql_gid, resource_tag
 from coordlib.wire.messages import RequestKind
 from tests.support.command_line import CommandLine
 
@@ -52,9 +44,7 @@ class Shop:
 
     def commit(self, gtid: bytes, *bquals: bytes) -> None:
         participants = [("orders", f"n{number}", bqual) for number, bqual in enumerate(bquals)]
-        assert (
-            self.command(Transactions.decide.encode(gtid, participants=participants))[0] == TxStatus.COMMITTED
-        )
+        assert self.command(Transactions.decide.encode(gtid, participants=participants))[0] == TxStatus.COMMITTED
 
     def state(self, gtid: bytes) -> list[Any]:
         state: list[Any] = ask(self.cluster, RequestKind.QUERY, Transactions.state.encode(gtid))
@@ -164,9 +154,9 @@ def test_an_undecided_transaction_can_be_aborted_but_not_committed(shop: Shop, c
     assert shop.state(gtid)[0] == TxStatus.NONE
     assert "is aborted (resolved)" in cli(f"tx resolve {gtid.hex()} --abort --force")
     assert shop.state(gtid)[0] == TxStatus.ABORTED
-    assert shop.command(Transactions.decide.encode(gtid, participants=[("orders", "n1", shop.bqual(1))]))[
-        0
-    ] == (TxStatus.ABORTED)
+    assert shop.command(Transactions.decide.encode(gtid, participants=[("orders", "n1", shop.bqual(1))]))[0] == (
+        TxStatus.ABORTED
+    )
     assert "nothing to do" in cli(f"tx resolve {gtid.hex()} --abort --force")
 
 
@@ -202,7 +192,11 @@ def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:
 
 
 def test_after_a_skip_unknown_transactions_have_an_unknown_outcome(shop: Shop, cli: CommandLine) -> None:
-    """It needs the confirmation that the original is stopped. New transactions work as before, and a repetition is safe."""
+    """
+    It needs the confirmation that the original is stopped.
+
+    New transactions work as before, and a repetition is safe.
+    """
     kept, lost = shop.gtid(), shop.gtid()
     shop.commit(kept, shop.bqual(1))
     assert "--original-is-stopped" in cli.refusal("tx skip")

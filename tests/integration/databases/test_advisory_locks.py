@@ -85,9 +85,7 @@ def test_a_lock_is_kept_until_the_branch_has_finished(
     assert (postgres.rows(), is_locked(postgres)) == (["a"], False)
 
 
-def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(
-    cluster: coordlib.Cluster, db: Either
-) -> None:
+def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordlib.Cluster, db: Either) -> None:
     """MariaDB can never keep a lock, and PostgreSQL's snapshot is older than the lock at this isolation level."""
     orders, (lock, unlock) = register(cluster, db, isolation_level="REPEATABLE READ"), statements(db)
     with refused(cluster) as tx:
@@ -123,9 +121,7 @@ def test_a_lock_on_another_engine_cannot_protect_a_write(
     assert db.rows() == []
 
 
-def test_a_callee_cannot_hold_a_lock_beyond_its_response(
-    cluster: coordlib.Cluster, postgres: Postgres
-) -> None:
+def test_a_callee_cannot_hold_a_lock_beyond_its_response(cluster: coordlib.Cluster, postgres: Postgres) -> None:
     orders, (lock, _) = register(cluster, postgres), statements(postgres)
     with orders.engine.connect() as connection:
         with refused(cluster), connection.begin():
@@ -148,9 +144,7 @@ def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
     assert postgres.rows() == ["b"]
 
 
-def test_a_lock_cannot_protect_a_call_but_may_follow_one(
-    cluster: coordlib.Cluster, postgres: Postgres
-) -> None:
+def test_a_lock_cannot_protect_a_call_but_may_follow_one(cluster: coordlib.Cluster, postgres: Postgres) -> None:
     """The branch that keeps the lock may commit a moment before the callee does."""
     orders, stock = register(cluster, postgres), cluster.resource(Store("stock"))
     lock, unlock = map(text, statements(postgres))
@@ -184,10 +178,7 @@ def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.
 
 @pytest.mark.parametrize(
     "statement",
-    [
-        "SELECT release_lock FROM door",
-        "SELECT 'pg_advisory_unlock(1)' /* RELEASE_LOCK(1) */ -- GET_LOCK(1)",
-    ],
+    ["SELECT release_lock FROM door", "SELECT 'pg_advisory_unlock(1)' /* RELEASE_LOCK(1) */ -- GET_LOCK(1)"],
 )
 def test_similar_statements_are_not_mistaken_for_session_level_locks(statement: str) -> None:
     assert LockStatement.parse(statement) is None

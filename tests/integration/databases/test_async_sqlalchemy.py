@@ -104,9 +104,9 @@ def test_concurrent_tasks_can_read_while_a_session_streams(run: Run) -> None:
             assert await asyncio.gather(*(read() for _ in range(3))) == [None] * 3
             session.add(Row(name="a"))
             await session.commit()
-            assert [
-                (name, await read()) async for name in await session.stream_scalars(select(Row.name))
-            ] == [("a", "a")]
+            assert [(name, await read()) async for name in await session.stream_scalars(select(Row.name))] == [
+                ("a", "a")
+            ]
 
     assert run(scenario, pool_size=1, max_overflow=0) == ["a"]
 
@@ -243,13 +243,8 @@ def test_a_prepared_branch_outlives_its_connection(run: Run, postgres: Postgres)
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         async with cluster.transaction():
             call = await cluster.export_transaction("call")
-            async with (
-                await cluster.join_transaction(call.header, "call") as callee,
-                rows.engine.begin() as connection,
-            ):
-                server = await connection.scalar(
-                    text("INSERT INTO async_row VALUES ('a') RETURNING pg_backend_pid()")
-                )
+            async with await cluster.join_transaction(call.header, "call") as callee, rows.engine.begin() as connection:
+                server = await connection.scalar(text("INSERT INTO async_row VALUES ('a') RETURNING pg_backend_pid()"))
             call.receive(callee.vote)
             await asyncio.to_thread(postgres.disconnect, server)
 
@@ -305,9 +300,7 @@ def test_an_advisory_lock_is_kept_on_the_sessions_connection_and_refused_on_anot
     assert run(scenario) == ["kept"]
 
 
-@pytest.mark.parametrize(
-    "value", ["", "é'\"\\N\t\r\n\b; SELECT 1", "x" * 200_000], ids=["empty", "special", "long"]
-)
+@pytest.mark.parametrize("value", ["", "é'\"\\N\t\r\n\b; SELECT 1", "x" * 200_000], ids=["empty", "special", "long"])
 def test_a_provisional_commit_restores_any_value_of_a_setting(run: Run, value: str) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         async with cluster.transaction(), rows.engine.connect() as connection:

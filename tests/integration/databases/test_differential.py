@@ -68,9 +68,7 @@ class Client:
         self.service = service
         self.responses: dict[str, tuple[int, Any]] = {}
         self.in_use: list[int] = []
-        self._http = httpx.AsyncClient(
-            base_url=ORIGIN, transport=AsyncTransport(ORIGIN, transport=service.transport)
-        )
+        self._http = httpx.AsyncClient(base_url=ORIGIN, transport=AsyncTransport(ORIGIN, transport=service.transport))
 
     async def post(self, tenant: str, action: str, name: str) -> None:
         is_joined = self.service.mode == "callee" and action != "look"
@@ -94,9 +92,7 @@ async def errors(client: Client) -> None:
 
 
 async def burst(client: Client) -> None:
-    await asyncio.gather(
-        *(client.post(TENANTS[number % 2], "write", f"write-{number}") for number in range(BURST))
-    )
+    await asyncio.gather(*(client.post(TENANTS[number % 2], "write", f"write-{number}") for number in range(BURST)))
     client.in_use = [client.service.count_in_use()]
 
 
@@ -121,12 +117,7 @@ async def observe(admin: psycopg.Connection[Any], application: str, script: Any,
     assert admin.execute("SELECT gid FROM pg_prepared_xacts").fetchall() == []
     rows = [f"{table}: {name}" for table in tables for (name,) in admin.execute(f"SELECT name FROM {table}")]
     return Observation(
-        client.responses,
-        sorted(rows),
-        sorted(service.hooks),
-        service.errors,
-        client.in_use,
-        len(service.connections),
+        client.responses, sorted(rows), sorted(service.hooks), service.errors, client.in_use, len(service.connections)
     )
 
 
@@ -143,12 +134,7 @@ def as_documented(own: Observation, application: str, mode: Mode) -> Observation
 
 
 # `make test` runs each framework and each script at least once.
-QUICK = {
-    ("django-plain", successes),
-    ("django-atomic_requests", errors),
-    ("flask", burst),
-    ("fastapi-asyncpg", errors),
-}
+QUICK = {("django-plain", successes), ("django-atomic_requests", errors), ("flask", burst), ("fastapi-asyncpg", errors)}
 CASES = [
     pytest.param(*case, marks=() if case in QUICK else pytest.mark.slow)
     for case in product(APPLICATIONS, [successes, errors, burst])

@@ -22,14 +22,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django import test as django_test
 from django.conf import settings
 from django.core.handlers.base import BaseHandler
-from django.db import (
-    IntegrityError,
-    OperationalError,
-    close_old_connections,
-    connection,
-    connections,
-    transaction,
-)
+from django.db import IntegrityError, OperationalError, close_old_connections, connection, connections, transaction
 from django.db.backends.postgresql import psycopg_any
 from django.db.backends.signals import connection_created
 from django.http import HttpResponse
@@ -87,9 +80,7 @@ def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Re
             del connections[alias]
 
     def register(alias: str = "default", **changes: Any) -> Django:
-        connections.settings[alias] = connections.configure_settings({"default": database | changes})[
-            "default"
-        ]
+        connections.settings[alias] = connections.configure_settings({"default": database | changes})["default"]
         forget(alias)
         resources.append(cluster.resource(Django(alias=alias, is_durable=False)))
         run("CREATE TABLE IF NOT EXISTS django_row (name VARCHAR(99) PRIMARY KEY)", alias=alias)
@@ -137,9 +128,7 @@ def in_thread(function: Callable[[], object]) -> Any:
 
 
 @pytest.mark.parametrize("has_two_phases", [False, True])
-def test_the_orm_takes_part_by_itself(
-    cluster: coordlib.Cluster, register: Register, has_two_phases: bool
-) -> None:
+def test_the_orm_takes_part_by_itself(cluster: coordlib.Cluster, register: Register, has_two_phases: bool) -> None:
     """On the thread's own connection, whether that is open or not. Afterwards it is in autocommit mode again."""
     register()
     own = connections["default"]
@@ -157,9 +146,7 @@ def test_the_orm_takes_part_by_itself(
     assert rows() == ["committed"]
 
 
-def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
+def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     heard: list[object] = []
 
@@ -196,10 +183,7 @@ def _ignore_an_error() -> None:
         add("a")
 
 
-@pytest.mark.parametrize(
-    "spoil",
-    [_ignore_an_error, lambda: transaction.set_rollback(True), _close],
-)
+@pytest.mark.parametrize("spoil", [_ignore_an_error, lambda: transaction.set_rollback(True), _close])
 def test_a_transaction_that_django_would_roll_back_is_aborted(
     cluster: coordlib.Cluster, register: Register, spoil: Callable[[], None]
 ) -> None:
@@ -212,9 +196,7 @@ def test_a_transaction_that_django_would_roll_back_is_aborted(
 
 
 @only_postgresql
-def test_a_deferred_constraint_raises_the_error_of_django(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
+def test_a_deferred_constraint_raises_the_error_of_django(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     run("CREATE TABLE IF NOT EXISTS django_deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     with pytest.raises(IntegrityError), cluster.transaction():
@@ -257,9 +239,7 @@ def test_a_statement_never_runs_on_another_connection_than_that_of_its_thread(
     assert rows() == []
 
 
-def test_independent_work_can_use_a_second_alias_or_come_first(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
+def test_independent_work_can_use_a_second_alias_or_come_first(cluster: coordlib.Cluster, register: Register) -> None:
     register(), register("audit")
     with pytest.raises(RuntimeError), cluster.transaction():
         with cluster.transaction(propagation="requires_new"):
@@ -296,15 +276,9 @@ def test_a_write_in_a_transaction_of_another_handle_is_refused(register: Registe
         assert rows() == []
 
 
-def test_a_block_of_atomic_around_the_transaction_is_refused(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
+def test_a_block_of_atomic_around_the_transaction_is_refused(cluster: coordlib.Cluster, register: Register) -> None:
     register()
-    with (
-        transaction.atomic(),
-        pytest.raises(UsageError, match="begin the transaction"),
-        cluster.transaction(),
-    ):
+    with transaction.atomic(), pytest.raises(UsageError, match="begin the transaction"), cluster.transaction():
         add("a")
     other = register("other")
     with pytest.raises(UsageError, match="only in the current transaction"), cluster.transaction() as tx:
@@ -369,11 +343,7 @@ def test_the_writes_of_hooks_do_not_depend_on_the_rest_of_an_atomic_request(
     def view() -> None:
         with contextlib.suppress(TransactionAborted), cluster.transaction() as tx:
             add("body")
-            for hook in (
-                lambda: add("hook"),
-                lambda: add("hook"),
-                cluster.transactional(lambda: add("last")),
-            ):
+            for hook in (lambda: add("hook"), lambda: add("hook"), cluster.transactional(lambda: add("last"))):
                 (tx.on_commit if is_committed else tx.on_abort)(hook)
             if not is_committed:
                 tx.doom()
@@ -415,9 +385,7 @@ def test_a_request_that_has_done_more_than_read_is_not_taken_over(
 
 
 @only_postgresql
-def test_a_request_with_an_open_cursor_is_not_taken_over(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
+def test_a_request_with_an_open_cursor_is_not_taken_over(cluster: coordlib.Cluster, register: Register) -> None:
     """Ending its transaction would close the cursor of `QuerySet.iterator()` halfway through the loop."""
 
     def view() -> None:
@@ -450,10 +418,7 @@ def test_a_snapshot_or_a_block_of_the_application_is_not_taken_over(
     register(ATOMIC_REQUESTS=True, OPTIONS={**database.get("OPTIONS", {}), "isolation_level": level})
     with pytest.raises(UsageError, match="snapshot"):
         serve(lambda: (rows(), cluster.transactional(add)("a")))
-    for view in (
-        transaction.atomic(),
-        lambda view: transaction.non_atomic_requests(transaction.atomic(view)),
-    ):
+    for view in (transaction.atomic(), lambda view: transaction.non_atomic_requests(transaction.atomic(view))):
         with pytest.raises(UsageError, match="begin the transaction first"):
             serve(view(lambda: cluster.transactional(add)("a")))
     assert rows() == []
@@ -556,9 +521,7 @@ def test_the_lock_for_django_is_refused_inside_atomic_and_the_remedies_work(
 # --- connections ------------------------------------------------------------------------------------------
 
 
-def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
+def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     blocks = django_test.TestCase._enter_atomics()
     add("fixture")
@@ -913,9 +876,7 @@ def test_an_advisory_lock_is_freed_even_if_a_failed_transaction_cannot_unlock_it
 
 
 def read_session() -> int:
-    return int(
-        run("SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()")[0]
-    )
+    return int(run("SELECT pg_backend_pid()" if connection.vendor == "postgresql" else "SELECT CONNECTION_ID()")[0])
 
 
 def kill_session(session: int) -> None:

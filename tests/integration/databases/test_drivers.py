@@ -62,10 +62,7 @@ def test_psycopg2_refuses_to_commit_until_a_failed_branch_has_ended(postgres: Po
     adapter = adapter_for(postgres, "psycopg2", connect)
     with closing(connect()) as connection:
         branch = adapter.enlist(connection, *names(adapter))
-        sql(
-            connection,
-            "CREATE TABLE twice (n int UNIQUE INITIALLY DEFERRED); INSERT INTO twice VALUES (1), (1)",
-        )
+        sql(connection, "CREATE TABLE twice (n int UNIQUE INITIALLY DEFERRED); INSERT INTO twice VALUES (1), (1)")
         with pytest.raises(psycopg2.ProgrammingError):
             connection.commit()
         with pytest.raises(BranchFailed, match="duplicate key"):
@@ -101,9 +98,7 @@ with coordlib.local() as cluster:
 
 def test_the_orms_work_without_psycopg_3(postgres: Postgres) -> None:
     subprocess.run(
-        [sys.executable, "-c", WITHOUT_PSYCOPG, postgres.server.directory, postgres.url],
-        check=True,
-        timeout=60,
+        [sys.executable, "-c", WITHOUT_PSYCOPG, postgres.server.directory, postgres.url], check=True, timeout=60
     )
     assert postgres.rows() == ["django", "sqlalchemy"]
 

@@ -85,9 +85,7 @@ def test_an_error_while_an_unbuffered_cursor_fetches_rows_fails_the_branch(maria
 def test_the_server_refuses_statements_that_end_the_transaction(maria: Maria, statement: str) -> None:
     """This counts as an error, so the branch votes NO."""
     branch = maria.written()
-    with pytest.raises(
-        pymysql.OperationalError, match=r"XAER_RMFAIL.*: leave BEGIN, COMMIT and ROLLBACK to the block"
-    ):
+    with pytest.raises(pymysql.OperationalError, match=r"XAER_RMFAIL.*: leave BEGIN, COMMIT and ROLLBACK to the block"):
         sql(branch.connection, statement)
     with pytest.raises(BranchFailed):
         branch.prepare()
@@ -165,7 +163,11 @@ def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
 
 
 def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The server may answer OK without committing, while the branch's connection closes. Then the row is still locked."""
+    """
+    The server may answer OK without committing, while the branch's connection closes.
+
+    Then the row is still locked.
+    """
     branch = maria.written()
     branch.prepare()
     (found,) = maria.resource.prepared()
@@ -208,9 +210,7 @@ def test_recovery_ignores_transactions_of_people(maria: Maria) -> None:
 
 
 @pytest.mark.parametrize("verb", ["COMMIT", "ROLLBACK"])
-def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(
-    maria: Maria, verb: str
-) -> None:
+def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(maria: Maria, verb: str) -> None:
     """Somebody ends it by hand."""
     bare = maria.open(has_markers=False)
     branch = maria.written("a", bare)
@@ -335,11 +335,7 @@ def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clo
 
 @pytest.mark.parametrize(
     ("version", "message"),
-    [
-        ("10.4.34-MariaDB", "10.5 or later"),
-        ("8.0.36", "not MySQL"),
-        ("5.5.5-10.3.1-MariaDB-log", "10.5 or later"),
-    ],
+    [("10.4.34-MariaDB", "10.5 or later"), ("8.0.36", "not MySQL"), ("5.5.5-10.3.1-MariaDB-log", "10.5 or later")],
 )
 def test_unsupported_servers_are_refused(maria: Maria, version: str, message: str) -> None:
     """Before 10.5 a prepared branch was rolled back with its connection."""

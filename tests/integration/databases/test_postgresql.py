@@ -19,14 +19,7 @@ from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 from coordlib.databases.postgresql.resource import PostgreSQL
 from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.testing.databases import PostgreSQLServer
-from coordlib.txn.branches import (
-    AsyncBranch,
-    BranchFailed,
-    Finish,
-    PreparedBranch,
-    ResourceBusy,
-    Vote,
-)
+from coordlib.txn.branches import AsyncBranch, BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import BranchName
 from tests.support.databases import INSERT, Postgres, names, opened, sql, when_free
 
@@ -47,17 +40,13 @@ def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:
 
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK"])
 @pytest.mark.parametrize("goes_on", [True, False])
-def test_a_transaction_that_the_application_ended_votes_no(
-    postgres: Postgres, statement: str, goes_on: bool
-) -> None:
+def test_a_transaction_that_the_application_ended_votes_no(postgres: Postgres, statement: str, goes_on: bool) -> None:
     """In SQL nothing can prevent it. The transaction that follows is not taken for the branch."""
     branch = postgres.written()
     branch.connection.execute(statement)
     if goes_on:
         branch.connection.execute("INSERT INTO item VALUES ('b')")
-    with pytest.raises(
-        BranchFailed, match=r"ended the transaction itself.* committed stays.* [Ll]eave COMMIT"
-    ):
+    with pytest.raises(BranchFailed, match=r"ended the transaction itself.* committed stays.* [Ll]eave COMMIT"):
         branch.prepare()
     assert postgres.rows() == (["a"] if statement == "COMMIT" else [])
 
@@ -168,9 +157,7 @@ def test_the_applications_connection_stays_open_after_a_refused_commit(postgres:
     with postgres.connect() as own:
         for _ in range(2):
             branch = postgres.enlist(own)
-            own.execute(
-                "CREATE TABLE late (i int UNIQUE INITIALLY DEFERRED); INSERT INTO late VALUES (1), (1)"
-            )
+            own.execute("CREATE TABLE late (i int UNIQUE INITIALLY DEFERRED); INSERT INTO late VALUES (1), (1)")
             with pytest.raises(BranchFailed, match="duplicate key"):
                 branch.commit_one_phase()
             assert own.info.transaction_status is TransactionStatus.IDLE
@@ -256,9 +243,7 @@ def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> No
 # -- failures
 
 
-def test_a_reused_transaction_number_is_not_taken_for_a_branch_whose_prepare_was_lost(
-    postgres: Postgres,
-) -> None:
+def test_a_reused_transaction_number_is_not_taken_for_a_branch_whose_prepare_was_lost(postgres: Postgres) -> None:
     """The number had not reached the disk when the server crashed, and another transaction has committed with it."""
     branch = postgres.written()
     postgres.cut(branch, "prepare", is_done=False)
@@ -352,7 +337,11 @@ def test_a_commit_whose_answer_was_not_read_is_repeated(postgres: Postgres) -> N
 def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also one from the pool, which nobody else could close. And the application's, whose driver would refuse a rollback."""
+    """
+    Also one from the pool, which nobody else could close.
+
+    And the application's, whose driver would refuse a rollback.
+    """
 
     def interrupted(*_: object) -> Any:
         raise interrupt

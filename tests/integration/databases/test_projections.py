@@ -1,4 +1,8 @@
-"""The tables of projections in real databases. See tests/contract/consumers/test_projections.py for projections as a whole."""
+"""
+The tables of projections in real databases.
+
+See tests/contract/consumers/test_projections.py for projections as a whole.
+"""
 
 from __future__ import annotations
 
@@ -96,10 +100,7 @@ def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
 
     with closing(DatabaseView("frozen", connect, 60)) as successor:
         successor.prepare()
-        with (
-            closing(DatabaseView("frozen", connect, 0.3)) as frozen,
-            pytest.raises((BranchFailed, *DRIVER_ERRORS)),
-        ):
+        with closing(DatabaseView("frozen", connect, 0.3)) as frozen, pytest.raises((BranchFailed, *DRIVER_ERRORS)):
             frozen.advance(Mark(), Mark(1), freeze, NO_GRANT)
         assert successor.read().position != 1
 

@@ -1,8 +1,8 @@
 """
 Random SQLAlchemy handlers, run once on an engine that is not registered and once inside a transaction.
 
-Inside the transaction, a handler must either be refused and leave nothing behind, or produce the same reads, errors, events and
-rows. The asynchronous drivers run the same handlers in a greenlet, which is how `AsyncSession` works.
+Inside the transaction, a handler must either be refused and leave nothing behind, or produce the same reads, errors,
+events and rows. The asynchronous drivers run the same handlers in a greenlet, which is how `AsyncSession` works.
 """
 
 from __future__ import annotations
@@ -28,14 +28,7 @@ from tests.support.databases import Either, sql
 Steps = list[tuple[int, str]]
 """A handler, as pairs of a session's number and the name of an action."""
 
-EVENTS = [
-    "after_begin",
-    "after_flush",
-    "before_commit",
-    "after_commit",
-    "after_rollback",
-    "after_transaction_end",
-]
+EVENTS = ["after_begin", "after_flush", "before_commit", "after_commit", "after_rollback", "after_transaction_end"]
 SCHEMAS = ["random_main", "random_tenant"]
 
 
@@ -54,7 +47,8 @@ def end_savepoint(session: Session, method: str) -> None:
         getattr(savepoint, method)()
 
 
-# Each action gets a new id. Different sessions never touch the same row, because a single thread would then wait for itself.
+# Each action gets a new id. Different sessions never touch the same row, because a single thread would then wait for
+# itself.
 ACTIONS: dict[str, Callable[[Session, int], object]] = {
     "add": lambda session, id: session.add(Entry(id=id)),
     "insert": lambda session, id: session.execute(text(f"INSERT INTO entry (id) VALUES ({id})")),
@@ -72,9 +66,7 @@ POSTGRESQL_ACTIONS: dict[str, Callable[[Session, int], object]] = {
     "deferred": lambda session, id: session.add_all([Entry(id=id, code=id), Entry(id=-id, code=id)]),
     "insert in function": lambda session, id: session.execute(text(f"SELECT random_main.add_entry({id})")),
     "set local": lambda session, _: session.execute(text("SET LOCAL search_path = random_tenant")),
-    "set_config": lambda session, _: session.execute(
-        select(func.set_config("search_path", "random_tenant", True))
-    ),
+    "set_config": lambda session, _: session.execute(select(func.set_config("search_path", "random_tenant", True))),
     "set in function": lambda session, _: session.execute(text("SELECT random_main.choose_tenant()")),
 }
 FUNCTIONS = """
@@ -132,9 +124,7 @@ class Comparison:
             "asyncpg": {"server_settings": {"search_path": "random_main"}},
         }.get(driver, {"options": "-c search_path=random_main"})
         engine = (create_async_engine if "async" in driver else create_engine)(
-            self.db.url.replace("psycopg", driver),
-            connect_args=default_schema,
-            isolation_level="READ COMMITTED",
+            self.db.url.replace("psycopg", driver), connect_args=default_schema, isolation_level="READ COMMITTED"
         )
         stack.callback(lambda: self._runner.run(greenlet_spawn(_blocking(engine).dispose)))
         return engine
@@ -174,9 +164,7 @@ def comparison(request: pytest.FixtureRequest) -> Iterator[Comparison]:
 
 @pytest.mark.parametrize("session_count", [1, 2])
 @settings(
-    max_examples=60,
-    deadline=None,
-    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 )
 @given(data=st.data())
 def test_a_handler_behaves_as_in_plain_sqlalchemy_or_is_refused(

@@ -139,9 +139,7 @@ def test_the_reply_to_prepare_is_lost(db: Either, is_done: bool) -> None:
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(
-    db: Either, is_done: bool
-) -> None:
+def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(db: Either, is_done: bool) -> None:
     db.cut(branch := db.written(), "commit", is_done=is_done)
     with pytest.raises(BranchUnknown, match="may or may not"):
         branch.commit_one_phase()

@@ -80,9 +80,7 @@ def test_a_raw_connection_has_its_documented_cost(
 ) -> None:
     resource: Any = db.register(cluster, db.make())
     is_postgresql = isinstance(resource, PostgreSQL)
-    address = (
-        {"host": str(proxy.socket_path.parent)} if is_postgresql else {"unix_socket": str(proxy.socket_path)}
-    )
+    address = {"host": str(proxy.socket_path.parent)} if is_postgresql else {"unix_socket": str(proxy.socket_path)}
     with db.connect(**address) as connection:
         for name in ("warm-up", "counted"):
             proxy.round_trips = 0
@@ -99,12 +97,7 @@ def test_a_raw_connection_has_its_documented_cost(
         ("postgres", "psycopg", commit_and_refresh, POSTGRESQL + 1),
         ("postgres", "psycopg", set_tenant_and_commit, POSTGRESQL + 1),
         ("postgres", "psycopg2", commit_once, POSTGRESQL + DRIVER_OVERHEAD),
-        (
-            "maria",
-            "pymysql",
-            commit_once,
-            MARIADB + 1,
-        ),  # the pool sends ROLLBACK when it takes the connection back
+        ("maria", "pymysql", commit_once, MARIADB + 1),  # the pool sends ROLLBACK when it takes the connection back
     ],
     indirect=["db"],
 )
@@ -123,9 +116,7 @@ def test_a_session_that_commits_once_adds_one_round_trip(
 
 
 @pytest.mark.parametrize("db", ["postgres"], indirect=True)
-@pytest.mark.parametrize(
-    ("driver", "raw"), [("psycopg", POSTGRESQL), ("asyncpg", POSTGRESQL + DRIVER_OVERHEAD)]
-)
+@pytest.mark.parametrize(("driver", "raw"), [("psycopg", POSTGRESQL), ("asyncpg", POSTGRESQL + DRIVER_OVERHEAD)])
 def test_an_async_session_that_commits_once_adds_one_round_trip(
     db: Either, proxy: CountingProxy, driver: str, raw: int
 ) -> None:

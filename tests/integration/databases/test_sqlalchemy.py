@@ -115,9 +115,7 @@ def test_the_database_is_asked_whether_a_function_has_written(app: Application) 
 
 
 @on_one_driver
-def test_an_ordinary_handler_does_not_read_pg_locks(
-    app: Application, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_ordinary_handler_does_not_read_pg_locks(app: Application, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(PostgreSQLSavepoint, "has_new_writes")
     with app.committing():
         session = app.session()
@@ -127,11 +125,7 @@ def test_an_ordinary_handler_does_not_read_pg_locks(
 
 
 def test_committing_after_an_ignored_error_aborts_the_transaction(app: Application) -> None:
-    with (
-        pytest.raises(TransactionAborted, match="a statement failed"),
-        app.committing(),
-        suppress(UsageError),
-    ):
+    with pytest.raises(TransactionAborted, match="a statement failed"), app.committing(), suppress(UsageError):
         session = app.session()
         session.execute(INSERT, {"name": "a"})
         with pytest.raises(DBAPIError):
@@ -143,19 +137,12 @@ def test_committing_after_an_ignored_error_aborts_the_transaction(app: Applicati
 def test_ways_of_committing_independently_are_refused(app: Application) -> None:
     with app.refusing("twophase"):
         save(app.session(twophase=True), "a")
-    with (
-        app.refusing("AUTOCOMMIT"),
-        app.engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection,
-    ):
+    with app.refusing("AUTOCOMMIT"), app.engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
         connection.execute(INSERT, {"name": "a"})
     with app.refusing("such as COMMIT"):
         save(session := app.session(), "a")
         session.execute(text("/* now */ commit"))
-    with (
-        coordlib.local() as other,
-        pytest.raises(UsageError, match="another cluster object"),
-        other.transaction(),
-    ):
+    with coordlib.local() as other, pytest.raises(UsageError, match="another cluster object"), other.transaction():
         assert session.scalar(COUNT) == 0
         save(session, "a")
     assert app.db.rows() == []
@@ -208,10 +195,7 @@ def test_a_second_session_is_refused_while_the_first_has_uncommitted_changes(app
 
 @pytest.mark.parametrize("app", ["pymysql"], indirect=True)
 def test_a_second_session_cannot_truncate_a_streamed_result_on_mariadb(app: Application) -> None:
-    with (
-        app.refusing("cannot overlap"),
-        app.session().execute(COUNT, execution_options={"stream_results": True}),
-    ):
+    with app.refusing("cannot overlap"), app.session().execute(COUNT, execution_options={"stream_results": True}):
         app.session().scalar(COUNT)
 
 
@@ -231,9 +215,7 @@ def test_a_session_that_has_only_read_joins_a_later_transaction(app: Application
 
 @on_one_driver
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_an_abort_undoes_changes_to_an_object_that_was_loaded_earlier(
-    app: Application, is_deleted: bool
-) -> None:
+def test_an_abort_undoes_changes_to_an_object_that_was_loaded_earlier(app: Application, is_deleted: bool) -> None:
     session = app.session()
     session.refresh(order := save(session, "a"))
     with app.aborting():
@@ -293,9 +275,7 @@ def test_a_read_under_a_lock_is_current_or_refused_on_mariadb(app: Application) 
 @on_one_driver
 def test_a_streamed_result_cannot_be_read_after_its_transaction(app: Application) -> None:
     with app.committing():
-        result = app.session().execute(
-            text("SELECT generate_series(1, 9)"), execution_options={"yield_per": 1}
-        )
+        result = app.session().execute(text("SELECT generate_series(1, 9)"), execution_options={"yield_per": 1})
     with pytest.raises(UsageError, match="has ended"):
         result.all()
 
@@ -361,10 +341,7 @@ def test_a_scoped_session_in_a_service_carries_nothing_over_to_another_transacti
     with app.committing():
         orders.add("a")
         assert orders.exists("a")
-        with (
-            pytest.raises(coordlib.ServiceError),
-            app.cluster.transaction(propagation="requires_new", timeout=60),
-        ):
+        with pytest.raises(coordlib.ServiceError), app.cluster.transaction(propagation="requires_new", timeout=60):
             assert not orders.exists("a")
             orders.fail()
         orders.add("b")
@@ -482,9 +459,7 @@ def test_a_sqlite_engine_works_outside_transactions_only(cluster: coordlib.Clust
 
 
 def test_plain_requests_do_not_start_the_cluster(db: Either, silent_port: int) -> None:
-    cluster = coordlib.connect(
-        f"tcp://127.0.0.1:{silent_port}", cluster="shop", secret=generate_secret(os.urandom)
-    )
+    cluster = coordlib.connect(f"tcp://127.0.0.1:{silent_port}", cluster="shop", secret=generate_secret(os.urandom))
     app = Application(cluster, db, "psycopg")
     cluster.on_commit(partial(save, app.session(twophase=True), "a"))
     assert (cluster.in_transaction(), cluster._node.is_launched(), db.rows()) == (False, False, ["a"])
@@ -506,9 +481,7 @@ def test_an_application_factory_can_run_again(app: Application) -> None:
 
 
 @on_one_driver
-def test_recovery_runs_the_connect_listeners_but_leaves_the_rest_of_the_engine_alone(
-    app: Application,
-) -> None:
+def test_recovery_runs_the_connect_listeners_but_leaves_the_rest_of_the_engine_alone(app: Application) -> None:
     engine, events = create_engine(app.url), []
     for name in "connect", "checkout":
         event.listen(engine, name, lambda *_, name=name: events.append(name))
@@ -558,9 +531,7 @@ def test_a_handler_cannot_reconnect_after_losing_its_provisional_commits(app: Ap
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "driver", ["psycopg", "pymysql", "psycopg_async", "asyncpg", "creator", "async_creator"]
-)
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql", "psycopg_async", "asyncpg", "creator", "async_creator"])
 def test_connecting_to_a_server_that_never_answers_ends(silent_port: int, driver: str) -> None:
     address = f"://user@127.0.0.1:{silent_port}/shop"
 
@@ -606,9 +577,7 @@ def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Applica
 
 
 @pytest.mark.parametrize("app", ["pymysql"], indirect=True)
-def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(
-    app: Application,
-) -> None:
+def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(app: Application) -> None:
     with app.committing(), app.session() as session:
         session.execute(text("INSERT INTO item VALUES ('undone')"))
         session.rollback()

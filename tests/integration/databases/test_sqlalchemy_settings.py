@@ -1,4 +1,6 @@
-"""Search paths, roles, isolation levels and advisory locks of SQLAlchemy sessions that share a PostgreSQL connection."""
+"""
+Search paths, roles, isolation levels and advisory locks of SQLAlchemy sessions that share a PostgreSQL connection.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +38,7 @@ def rows(app: Application) -> tuple[list[str], list[str]]:
 
 
 @pytest.mark.parametrize(
-    "choose",
-    [LOCAL, text("set local schema 'tenant'"), select(func.set_config("search_path", "tenant", True))],
+    "choose", [LOCAL, text("set local schema 'tenant'"), select(func.set_config("search_path", "tenant", True))]
 )
 def test_a_local_setting_ends_at_the_provisional_commit(app: Application, choose: Any) -> None:
     with app.committing(), app.session() as session:
@@ -59,9 +60,7 @@ def test_a_local_role_and_variable_end_at_the_provisional_commit(app: Applicatio
         )
 
 
-@pytest.mark.parametrize(
-    "choose", ["SELECT tenant.choose()", "SELECT set_config('app.' || 'tenant', 'ada', true)"]
-)
+@pytest.mark.parametrize("choose", ["SELECT tenant.choose()", "SELECT set_config('app.' || 'tenant', 'ada', true)"])
 def test_no_statement_may_follow_the_commit_of_an_unknown_setting(app: Application, choose: str) -> None:
     with app.refusing("cannot tell"), app.session() as session:
         session.execute(text(choose))
@@ -71,9 +70,7 @@ def test_no_statement_may_follow_the_commit_of_an_unknown_setting(app: Applicati
 
 @pytest.mark.parametrize("choose", [LOCAL, text("SET search_path = tenant"), text("SELECT tenant.choose()")])
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_one_sessions_setting_never_applies_to_another(
-    app: Application, choose: Any, is_earlier: bool
-) -> None:
+def test_one_sessions_setting_never_applies_to_another(app: Application, choose: Any, is_earlier: bool) -> None:
     first = app.session()
     if is_earlier:
         first.execute(choose)
@@ -94,9 +91,7 @@ def test_a_session_keeps_the_setting_that_it_had_before_the_transaction(app: App
     assert rows(app) == (["a"], [])
 
 
-def test_a_connection_keeps_its_setting_after_a_commit_and_reports_its_loss_after_an_abort(
-    app: Application,
-) -> None:
+def test_a_connection_keeps_its_setting_after_a_commit_and_reports_its_loss_after_an_abort(app: Application) -> None:
     with app.engine.connect() as connection:
         with app.committing(), connection.begin():
             connection.execute(text("SET search_path = tenant"))
@@ -155,24 +150,16 @@ def test_a_deferred_trigger_does_not_run_with_another_search_path(app: Applicati
     sql(
         app.db.look,
         "CREATE TABLE tenant.event (n int); CREATE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS "
-        "$$BEGIN INSERT INTO item VALUES ('audit'); RETURN NULL; END$$; CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON "
-        "tenant.event INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION tenant.audit()",
+        "$$BEGIN INSERT INTO item VALUES ('audit'); RETURN NULL; END$$; CREATE CONSTRAINT TRIGGER audit AFTER INSERT "
+        "ON tenant.event INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION tenant.audit()",
     )
-    with (
-        pytest.raises(TransactionAborted, match="deferred"),
-        app.committing(),
-        app.engine.begin() as connection,
-    ):
+    with pytest.raises(TransactionAborted, match="deferred"), app.committing(), app.engine.begin() as connection:
         connection.execute(LOCAL)
         connection.execute(text("INSERT INTO event VALUES (1)"))
 
 
 def test_the_first_session_chooses_the_isolation_level(app: Application) -> None:
-    session, show, options = (
-        app.session(),
-        text("SHOW transaction_isolation"),
-        {"isolation_level": "SERIALIZABLE"},
-    )
+    session, show, options = (app.session(), text("SHOW transaction_isolation"), {"isolation_level": "SERIALIZABLE"})
     for choose in (
         lambda: session.connection(execution_options=options),
         lambda: session.execute(text("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")),
@@ -230,8 +217,8 @@ def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an
 def test_a_rollback_undoes_a_write_that_is_hidden_in_a_view(app: Application, is_last: bool) -> None:
     sql(
         app.db.look,
-        "CREATE FUNCTION tenant.write() RETURNS text LANGUAGE sql AS $$INSERT INTO item VALUES ('hidden') RETURNING name$$; "
-        "CREATE VIEW tenant.writer AS SELECT tenant.write()",
+        "CREATE FUNCTION tenant.write() RETURNS text LANGUAGE sql AS $$INSERT INTO item VALUES ('hidden') RETURNING "
+        "name$$; CREATE VIEW tenant.writer AS SELECT tenant.write()",
     )
     with app.committing(), app.session() as session:
         save(session, "a")
@@ -270,9 +257,7 @@ def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Appli
 @pytest.mark.parametrize(
     "script", ["SET LOCAL lock_timeout = '1s'; LOCK TABLE item", "LOCK TABLE item; DELETE FROM item"]
 )
-def test_lock_table_in_a_script_is_refused_if_the_snapshot_would_precede_it(
-    app: Application, script: str
-) -> None:
+def test_lock_table_in_a_script_is_refused_if_the_snapshot_would_precede_it(app: Application, script: str) -> None:
     with app.committing(), app.engine.begin() as connection:
         connection.execute(text(script))
     app.register(isolation_level="REPEATABLE READ")

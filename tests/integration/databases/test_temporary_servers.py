@@ -129,9 +129,7 @@ def test_a_server_that_ends_at_its_start_shows_its_log(place: Path) -> None:
     assert list(place.iterdir()) == []
 
 
-@pytest.mark.parametrize(
-    ("kind", "package"), [(PostgreSQLServer, "postgresql"), (MariaDBServer, "mariadb-server")]
-)
+@pytest.mark.parametrize(("kind", "package"), [(PostgreSQLServer, "postgresql"), (MariaDBServer, "mariadb-server")])
 def test_a_missing_server_is_named_in_one_line(
     kind: type[DatabaseServer], package: str, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -259,10 +259,7 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
         engine = create_engine(url, connect_args=arguments)
         cluster = coordlib.local()
         orm = cluster.resource(SQLAlchemy("orm", engine, is_durable=False))
-        with (
-            cluster,
-            Session(engine) if kind == "session" else engine.connect() as own,
-        ):
+        with cluster, Session(engine) if kind == "session" else engine.connect() as own:
             with pytest.raises(Signal), cluster.transaction(timeout=60), own.begin():
                 own.execute(a)
                 cluster.map("stock")["a"] = 1
@@ -278,10 +275,7 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
         engine = create_async_engine(url, connect_args=arguments)
         cluster = coordlib.AsyncCluster.local()
         orm = cluster.resource(AsyncSQLAlchemy("orm", engine, is_durable=False))
-        async with (
-            cluster,
-            AsyncSession(engine) if kind == "session" else engine.connect() as own,
-        ):
+        async with cluster, AsyncSession(engine) if kind == "session" else engine.connect() as own:
             with pytest.raises(Signal):
                 async with cluster.transaction(timeout=60), own.begin():
                     await own.execute(a)
@@ -539,9 +533,7 @@ def test_a_database_that_is_down_can_be_registered_and_is_checked_at_its_first_u
     cluster: coordlib.Cluster, postgres: Postgres
 ) -> None:
     directory = postgres.server.directory / "later"
-    orders = postgres.register(
-        cluster, PostgreSQL("orders", f"host={directory} dbname=postgres user=coordlib")
-    )
+    orders = postgres.register(cluster, PostgreSQL("orders", f"host={directory} dbname=postgres user=coordlib"))
     cluster.resource(MariaDB("stock", host="127.0.0.1", port=1))
     cluster.resource(SQLite("notes", directory / "notes"))
     cluster.resource(SQLAlchemy("orm", create_engine(f"postgresql+psycopg:///shop?host={directory}")))
@@ -580,9 +572,7 @@ def test_passwords_are_in_no_error_and_no_log(
         ),
     ]
     for make in wrong:
-        with pytest.raises(
-            (ConfigError, psycopg.OperationalError, pymysql.OperationalError, DBAPIError)
-        ) as caught:
+        with pytest.raises((ConfigError, psycopg.OperationalError, pymysql.OperationalError, DBAPIError)) as caught:
             resource = make()
             assert secret not in repr(resource)
             cluster.resource(resource).prepared()
@@ -706,10 +696,12 @@ def test_sqlalchemy_over_postgresql_needs_no_other_driver(
         tx.enlist(orm).add(Row(name="a"))
 
 
-def test_a_connection_with_an_unread_answer_is_not_lent_again(
-    cluster: coordlib.Cluster, bills: MariaDB
-) -> None:
-    """A signal handler raises after a statement was sent. Each later statement would get the answer of the one before."""
+def test_a_connection_with_an_unread_answer_is_not_lent_again(cluster: coordlib.Cluster, bills: MariaDB) -> None:
+    """
+    A signal handler raises after a statement was sent.
+
+    Each later statement would get the answer of the one before.
+    """
 
     def interrupt(**_: object) -> None:
         del connection._read_query_result
@@ -780,9 +772,7 @@ def test_a_session_is_useless_after_its_transaction(cluster: coordlib.Cluster, o
         session.execute(text("INSERT INTO item VALUES ('late')"))
 
 
-def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(
-    cluster: coordlib.Cluster, bills: MariaDB
-) -> None:
+def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(cluster: coordlib.Cluster, bills: MariaDB) -> None:
     """After a deadlock, MariaDB has no savepoint to roll back to."""
     errors = [1213, 1062]  # a deadlock; a duplicate key
 

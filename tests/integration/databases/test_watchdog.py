@@ -65,7 +65,11 @@ def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.so
 def test_a_socket_with_an_unread_answer_is_shut_down_later(
     pair: tuple[socket.socket, socket.socket], clock: Clock
 ) -> None:
-    """One thread commits in several databases. While it waits for a silent one, it cannot read the answer of a healthy one."""
+    """
+    One thread commits in several databases.
+
+    While it waits for a silent one, it cannot read the answer of a healthy one.
+    """
     healthy, server = pair
     silent, other_server = socket.socketpair()
     with silent, other_server:
@@ -95,9 +99,7 @@ def test_a_server_that_hangs_before_the_vote_is_a_no(postgres: Postgres, clock: 
     assert postgres.rows() == []
 
 
-def test_a_server_that_hangs_in_a_statement_does_not_block_its_caller(
-    postgres: Postgres, clock: Clock
-) -> None:
+def test_a_server_that_hangs_in_a_statement_does_not_block_its_caller(postgres: Postgres, clock: Clock) -> None:
     """The driver raises an error, as after a broken connection; also in a task."""
     branch = postgres.written()
     with stopped(postgres.session_of(branch.connection), clock), pytest.raises(psycopg.OperationalError):

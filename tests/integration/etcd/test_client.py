@@ -82,9 +82,7 @@ def test_a_wrong_address_is_refused_without_repeating_it(url: str) -> None:
 def test_each_request_has_the_effect_that_its_docstring_states(etcd_url: str) -> None:
     with client_of(etcd_url.replace("//", "//me:not-needed@127.0.0.1:1,")) as client:
         lease = client.ask(GrantLease(60))
-        create = Txn(
-            (Compare(b"a", b""),), (PutOp(b"a", b"1", lease.lease), PutOp(b"b", b"2"), PutOp(b"c", b"3"))
-        )
+        create = Txn((Compare(b"a", b""),), (PutOp(b"a", b"1", lease.lease), PutOp(b"b", b"2"), PutOp(b"c", b"3")))
         revision = client.ask(create).revision
         assert client.ask(create) == (revision, False, ())
         changes = replies(client, WatchRange(b"a", b"b", revision))

@@ -54,9 +54,7 @@ threading.Thread(target=work).start()
 
 
 def python(*arguments: str) -> str:
-    ended = subprocess.run(
-        [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False
-    )
+    ended = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "Traceback" not in ended.stderr, ended.stderr
     return ended.stdout
@@ -203,10 +201,7 @@ def test_doctor_checks_the_cluster_as_a_client_if_it_has_a_client_key(
 
 
 def test_a_member_and_doctor_warn_about_a_release_with_known_bugs(
-    etcd_url: str,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    caplog: pytest.LogCaptureFixture,
+    etcd_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("coordlib.node.etcd_log.releases._BUGS", [((3,), (99,), "has a bug")])
     for name, value in {"CLUSTER": "shop", "SECRET": SECRET, "LOG": etcd_url, "ISOLATION": "thread"}.items():

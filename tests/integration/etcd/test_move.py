@@ -105,9 +105,7 @@ def test_a_cluster_moves_to_etcd_and_back(three: Members, operator: Operator, tm
     assert "moved to" in operator.move("to", three, "a")
 
 
-def test_a_move_may_crash_after_each_write(
-    solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_move_may_crash_after_each_write(solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[Any] = []
     work(solo.clusters["solo"], done)
     solo.close()

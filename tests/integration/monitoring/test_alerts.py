@@ -1,4 +1,8 @@
-"""The alert rules for Prometheus. Without promtool, its tests are skipped. With REQUIRE_PROMTOOL=1 they fail instead."""
+"""
+The alert rules for Prometheus.
+
+Without promtool, its tests are skipped. With REQUIRE_PROMTOOL=1 they fail instead.
+"""
 
 from __future__ import annotations
 
@@ -73,12 +77,7 @@ def case(problem: str | None) -> dict[str, object]:
     firing = [{"labels": f'{{alertname="Coordlib{problem}"}}', "value": 1}] if problem else []
     query = 'count by (alertname) (ALERTS{alertstate="firing"})'
     check = {"expr": query, "eval_time": "20m", "exp_samples": firing}
-    return {
-        "name": problem or "healthy",
-        "interval": "1m",
-        "input_series": series,
-        "promql_expr_test": [check],
-    }
+    return {"name": problem or "healthy", "interval": "1m", "input_series": series, "promql_expr_test": [check]}
 
 
 def test_the_rules_are_valid() -> None:

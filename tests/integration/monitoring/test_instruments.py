@@ -29,14 +29,7 @@ def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> N
     with pytest.raises(coordlib.VersionConflict):
         cluster.stream("order-1").append(("Paid", {}), expected=7)
     metrics = site.metrics()
-    for name in (
-        "locks.acquire",
-        "locks.release",
-        "maps.put",
-        "maps.get",
-        "counters.add",
-        "transactions.commit",
-    ):
+    for name in ("locks.acquire", "locks.release", "maps.put", "maps.get", "counters.add", "transactions.commit"):
         assert metrics[f"operation_duration_seconds_count {name}"] == 1
     with cluster.lock("report"), ThreadPoolExecutor() as pool:
         assert pool.submit(cluster.lock("report").acquire, blocking=False).result() is None

@@ -72,9 +72,7 @@ def test_the_page_asks_for_the_token_and_follows_the_cluster(browser: Any, clust
             assert browser.execute_script("return String(getSelection())").startswith("memory://")
             browser.find_element("id", "prefix").send_keys("rep")
             until(lambda: not shows(browser, name) and shows(browser, "report"))
-        loaded = browser.execute_script(
-            "return performance.getEntriesByType('resource').map(one => one.name)"
-        )
+        loaded = browser.execute_script("return performance.getEntriesByType('resource').map(one => one.name)")
         assert loaded and all(url.startswith(site.url) for url in loaded)
         assert browser.get_log("browser") == []
     until(lambda: shows(browser, "does not answer"))

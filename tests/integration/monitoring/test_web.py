@@ -83,11 +83,7 @@ def test_the_overview_has_shared_locks_groups_and_latches(cluster: coordlib.Clus
     cluster.latch("import", 3).count_down()
     with cluster.semaphore("pool", 3), cluster.semaphore("pool", 3):
         assert site.table("Locks")["rows"][0][:3] == ["pool", f"{OWNER}, {OWNER}", "-"]
-    expected = [
-        ["wörk/ers", "group", "2 joined"],
-        ["start", "barrier", "1 waiting"],
-        ["import", "latch", "1 done"],
-    ]
+    expected = [["wörk/ers", "group", "2 joined"], ["start", "barrier", "1 waiting"], ["import", "latch", "1 done"]]
     with ThreadPoolExecutor() as pool:
         pool.submit(cluster.barrier("start", 2).wait, timeout=30)
         until(lambda: site.table("Groups, barriers and latches")["rows"] == expected)
@@ -105,9 +101,7 @@ def test_only_an_old_unfinished_transaction_is_a_problem(cluster: coordlib.Clust
         return gtid.hex()
 
     def stuck() -> list[list[str]]:
-        return [
-            row[:2] for table in site.overview()["tables"] if table["is_problem"] for row in table["rows"]
-        ]
+        return [row[:2] for table in site.overview()["tables"] if table["is_problem"] for row in table["rows"]]
 
     commit(0)
     assert stuck() == [] and "unfinished" not in str(site.overview()["problems"])
@@ -117,9 +111,7 @@ def test_only_an_old_unfinished_transaction_is_a_problem(cluster: coordlib.Clust
     until(lambda: cluster.stats()["transactions"]["pending_oldest_ms"] > age_ms)  # although the log is idle
 
 
-def test_the_leader_counts_commits_and_aborts_that_are_not_in_the_log(
-    cluster: coordlib.Cluster, site: Site
-) -> None:
+def test_the_leader_counts_commits_and_aborts_that_are_not_in_the_log(cluster: coordlib.Cluster, site: Site) -> None:
     until(lambda: site.overview()["rates"] == {"commits": 0, "aborts": 0})
     for _ in range(2):
         with cluster.transaction():
@@ -155,11 +147,7 @@ def test_only_a_writable_page_breaks_a_lock_and_only_the_grant_that_it_saw(
     grant = lock.acquire()
     assert grant is not None
     with site_of(cluster.asgi(read_only=False)) as writable:
-        assert [break_(site, grant.token), break_(writable, earlier.token), break_(writable, "x")] == [
-            403,
-            409,
-            400,
-        ]
+        assert [break_(site, grant.token), break_(writable, earlier.token), break_(writable, "x")] == [403, 409, 400]
         assert lock.locked()
         assert break_(writable, grant.token) == 200
         until(lambda: not lock.locked())
@@ -209,7 +197,11 @@ def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) ->
 
 @pytest.mark.slow
 def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
-    """In a process of their own, because Django's settings and the registry are global. The guide names real metrics."""
+    """
+    In a process of their own, because Django's settings and the registry are global.
+
+    The guide names real metrics.
+    """
     fastapi, django, *others = re.findall(r"^```python\n(.*?)^```", GUIDE, flags=re.M | re.S)
     serve = "print(servers.enter_context(serving(application, '127.0.0.1:0')), flush=True)"
     begin = (

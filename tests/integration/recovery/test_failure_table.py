@@ -86,9 +86,7 @@ BOTH = [pytest.param(EVERYWHERE, id="postgresql"), pytest.param(WITH_MARIADB, id
 
 @pytest.fixture(scope="module")
 def deployment(
-    postgresql_server: PostgreSQLServer,
-    mariadb_server: MariaDBServer,
-    tmp_path_factory: pytest.TempPathFactory,
+    postgresql_server: PostgreSQLServer, mariadb_server: MariaDBServer, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Deployment]:
     with pytest.MonkeyPatch.context() as patch:
         for name in ("SEARCH_EVERY_MS", "SEARCH_AGAIN_MS"):
@@ -145,7 +143,11 @@ def test_initiator_dies_before_the_decision(deployment: Deployment, crash: str, 
 
 
 def test_a_stopped_initiator_is_aborted(deployment: Deployment) -> None:
-    """Prepared participants ask for the outcome, which aborts the transaction. The initiator is told so when it goes on."""
+    """
+    Prepared participants ask for the outcome, which aborts the transaction.
+
+    The initiator is told so when it goes on.
+    """
     initiator = deployment.transfer("r3", WITH_MARIADB, pause="before-decide", timeout=TIMEOUT_SECONDS)
     assert initiator.said() == "waiting"
     initiator.signal(signal.SIGSTOP)
@@ -222,7 +224,11 @@ def test_service_dies_after_it_has_finished(deployment: Deployment) -> None:
 def strike_once(
     monkeypatch: pytest.MonkeyPatch, branches: list[tuple[type, str]], strike: Any, *, is_after: bool
 ) -> list[str]:
-    """Call `strike` once, before or after the first of these methods runs. Returns the name of its resource in a list."""
+    """
+    Call `strike` once, before or after the first of these methods runs.
+
+    Returns the name of its resource in a list.
+    """
     lock, struck = threading.Lock(), list[str]()
 
     def hit(branch: Any) -> None:
@@ -291,9 +297,7 @@ def test_database_server_dies_after_its_vote(
     deployment.await_end(number, places, Bounds.told)
 
 
-def test_server_dies_during_a_one_phase_commit(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_server_dies_during_a_one_phase_commit(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller cannot know whether the server received the COMMIT."""
     server = deployment.databases["first"].server
     kind = (PostgreSQLBranch, "_commit_unprepared_gen")
@@ -369,9 +373,7 @@ def test_an_administrator_rolls_back_a_committed_branch(
     deployment.await_end(number, ["first"], Bounds.told)
 
 
-def test_an_administrator_commits_an_aborted_branch(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_administrator_commits_an_aborted_branch(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     """One database has the transfer, the others do not."""
 
     def interfere(gtid: bytes) -> None:
@@ -436,9 +438,7 @@ def test_leader_dies_at_any_moment(deployment: Deployment) -> None:
     deployment.fleet.restart(leader.name)
 
 
-def test_the_quorum_is_lost_before_the_decision(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_quorum_is_lost_before_the_decision(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     """Prepared participants wait. When the quorum is back, the transfer has one outcome everywhere."""
     victims = sorted(deployment.fleet.members)[:2]
 
@@ -460,9 +460,7 @@ def test_the_quorum_is_lost_before_the_decision(
         deployment.fleet.restart(name, is_waited_for=False)
     for name in victims:
         deployment.fleet.members[name].reply()
-    deployment.until(
-        lambda: not deployment.prepared() and not deployment.pending(), Bounds.told + Bounds.decided
-    )
+    deployment.until(lambda: not deployment.prepared() and not deployment.pending(), Bounds.told + Bounds.decided)
     found = deployment.found("r14")
     assert found in (NOWHERE, ["first", "second", "vault"])
     deployment.await_end("r14", found, Bounds.decided)
@@ -471,9 +469,7 @@ def test_the_quorum_is_lost_before_the_decision(
 # -- the application
 
 
-def test_messages_come_again_in_another_order(
-    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_messages_come_again_in_another_order(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     """All messages to a service are sent again, backwards, after the transaction's end. Nothing happens."""
     sent: list[Request] = []
     original = RemoteParticipant._step
@@ -491,9 +487,7 @@ def test_messages_come_again_in_another_order(
     deployment.await_end("r17-committed", EVERYWHERE, Bounds.told)
     sent = list({step.body: step for step in sent}.values())  # a step is repeated if its answer is late
     calls = [decode_service_call(step.body) for step in sent]
-    begun = {
-        call.gtid for call in calls if call.verb == Verb.CALL
-    }  # recovery may still be finishing earlier ones
+    begun = {call.gtid for call in calls if call.verb == Verb.CALL}  # recovery may still be finishing earlier ones
     sent = [step for step, call in zip(sent, calls, strict=True) if call.gtid in begun]
     assert len(sent) == 5  # CALL, PREPARE, COMMIT; CALL, ABORT
 
@@ -502,13 +496,7 @@ def test_messages_come_again_in_another_order(
         return decode_service_reply((yield late)).status
 
     told = [deployment.cluster._node.run(again(step)) for step in [*reversed(sent), *sent]]
-    answers = [
-        Status.ENDED,
-        Status.ENDED,
-        Status.ENDED,
-        Status.ENDED,
-        Status.REFUSED,
-    ]  # the first call of all
+    answers = [Status.ENDED, Status.ENDED, Status.ENDED, Status.ENDED, Status.REFUSED]  # the first call of all
     assert told == [*answers, *reversed(answers)]
     deployment.await_end("r17-committed", EVERYWHERE, Bounds.told)
     deployment.await_end("r17-aborted", NOWHERE, Bounds.told)

@@ -1,8 +1,9 @@
 """
 The rows of the failure table in docs/internals/transaction-protocol.md in which connections break and no process dies.
 
-As in test_failure_table, but the connections of members, initiator, service and databases go through proxies, which can cut
-them. This process has direct connections. It has the databases registered, so it finishes branches that others leave.
+As in test_failure_table, but the connections of members, initiator, service and databases go through proxies, which can
+cut them. This process has direct connections. It has the databases registered, so it finishes branches that others
+leave.
 """
 
 from __future__ import annotations
@@ -165,9 +166,7 @@ def test_database_is_cut_off_from_the_initiator_after_the_decision(
 
 
 @pytest.mark.parametrize("direction", ["request", "answer"])
-def test_database_is_cut_off_during_a_one_phase_commit(
-    deployment: Deployment, links: Links, direction: str
-) -> None:
+def test_database_is_cut_off_during_a_one_phase_commit(deployment: Deployment, links: Links, direction: str) -> None:
     """The outcome is unknown, whichever message was lost."""
     number = f"p8-{direction}"
     initiator = waiting(deployment, number, ["second"], pause="before-one-phase")

@@ -20,10 +20,7 @@ from tests.support.forking import in_child
 
 # Heartbeats are rare here, so a peer can notice the parent's death only by closed connections.
 _SETTINGS = TransportSettings(
-    keys=[cluster_keys()],
-    heartbeat_interval_ms=60_000,
-    heartbeat_timeout_ms=60_000,
-    reconnect_interval_ms=20,
+    keys=[cluster_keys()], heartbeat_interval_ms=60_000, heartbeat_timeout_ms=60_000, reconnect_interval_ms=20
 )
 
 _PARENT = """

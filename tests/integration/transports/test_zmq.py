@@ -18,13 +18,7 @@ import zmq
 
 from coordlib.errors import ConfigError, StartError
 from coordlib.system import Waker
-from coordlib.wire.transport import (
-    ConnectionDown,
-    ConnectionUp,
-    HandshakeFailed,
-    TransportKeys,
-    TransportSettings,
-)
+from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport, options
 from coordlib_zmq.listen import Endpoint, parse_endpoint
 from coordlib_zmq.raw import identify
@@ -143,9 +137,7 @@ def test_connecting_to_a_host_name_works(server: Station, client: Station) -> No
 
 
 @pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
-def test_a_host_name_may_have_only_an_ipv6_address(
-    client: Station, names: NameServer, secrets: list[str]
-) -> None:
+def test_a_host_name_may_have_only_an_ipv6_address(client: Station, names: NameServer, secrets: list[str]) -> None:
     """For the member that listens there, and for those that connect. `*` listens for both versions of IP."""
     names.addresses["six.example"] = ["::1"]
     for host in ("six.example", "*"):
@@ -221,18 +213,14 @@ def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> N
     ],
 )
 @pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
-def test_the_error_explains_why_an_address_cannot_be_used(
-    endpoint: str, word: str, secrets: list[str]
-) -> None:
+def test_the_error_explains_why_an_address_cannot_be_used(endpoint: str, word: str, secrets: list[str]) -> None:
     transport = ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets]))
     with pytest.raises(StartError, match=word):
         transport.bind(endpoint)
     transport.close()
 
 
-def test_the_socket_file_of_a_dead_process_is_replaced(
-    server: Station, client: Station, tmp_path: Path
-) -> None:
+def test_the_socket_file_of_a_dead_process_is_replaced(server: Station, client: Station, tmp_path: Path) -> None:
     """A crash leaves the file behind. The next start must work without help."""
     path = tmp_path / "node.sock"
     with socket.socket(socket.AF_UNIX) as dead:
@@ -260,9 +248,7 @@ def test_the_wrong_listener_of_two_costs_no_interval() -> None:
     """Half of the first attempts fail. Fewer than 35 of 40 connections come up once in 100 million runs."""
     keys = [cluster_keys("new"), cluster_keys()]
     server = Station(ZmqTransport(_settings(keys=keys)))
-    client = Station(
-        ZmqTransport(_settings(reconnect_interval_ms=600_000, reconnect_interval_ms_max=600_000))
-    )
+    client = Station(ZmqTransport(_settings(reconnect_interval_ms=600_000, reconnect_interval_ms_max=600_000)))
     with closing(server.transport), closing(client.transport):
         bound = server.transport.bind("tcp://127.0.0.1:0")
         for _ in range(40):
@@ -321,9 +307,7 @@ def test_connections_can_be_opened_and_closed_quickly(server: Station, client: S
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-def test_without_free_descriptors_a_connection_is_retried(
-    server: Station, client: Station, host: str
-) -> None:
+def test_without_free_descriptors_a_connection_is_retried(server: Station, client: Station, host: str) -> None:
     """Neither connect nor poll raises."""
     bound = server.transport.bind("tcp://127.0.0.1:0")
     client.transport.poll(0)
@@ -426,10 +410,7 @@ def test_only_our_own_connections_are_identified(tmp_path: Path) -> None:
 
 def test_undelivered_bytes_are_counted() -> None:
     """A small rate is ignored, because an idle connection receives heartbeats."""
-    with (
-        socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()) as sender,
-    ):
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
         receiver, _ = listener.accept()
         with receiver:
             raw = identify(receiver.fileno(), lambda twin: True, 0.0)

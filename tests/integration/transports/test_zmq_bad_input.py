@@ -23,13 +23,7 @@ from hypothesis import strategies as st
 
 from coordlib.system import raise_limit
 from coordlib.testing.ports import free_port
-from coordlib.wire.transport import (
-    ConnectionDown,
-    ConnectionUp,
-    HandshakeFailed,
-    TransportKeys,
-    TransportSettings,
-)
+from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport
 from tests.support.conformance.transport import Station, cluster_keys, pump
 
@@ -211,9 +205,7 @@ def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) 
     service.check_the_good_peer()
 
 
-@pytest.mark.parametrize(
-    "data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"]
-)
+@pytest.mark.parametrize("data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"])
 @pytest.mark.parametrize("service", [{"handshake_timeout_ms": 150}], indirect=True, ids=["impatient"])
 def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Service, data: bytes) -> None:
     """The report has its address. On a busy machine, first attempts of the good peer may have been too slow, too."""
@@ -279,17 +271,9 @@ def test_arbitrary_bytes_never_raise(service: Service) -> None:
         ([b"x"] * 5000, "malformed_multipart"),
         ([b"x" * (_FRAME_SIZE_BYTES_MAX + 1)], "oversize"),
     ],
-    ids=[
-        "an empty frame",
-        "two frames",
-        "two empty frames",
-        "thousands of frames",
-        "a frame a byte too long",
-    ],
+    ids=["an empty frame", "two frames", "two empty frames", "thousands of frames", "a frame a byte too long"],
 )
-def test_a_malformed_message_of_a_peer_is_dropped(
-    service: Service, message: list[bytes], counter: str
-) -> None:
+def test_a_malformed_message_of_a_peer_is_dropped(service: Service, message: list[bytes], counter: str) -> None:
     """Its next message is delivered."""
     with _libzmq(zmq.DEALER) as raw:
         raw.connect(service.bound)
@@ -397,9 +381,7 @@ def test_an_endless_message_ends_the_connection(service: Service) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection")
 @pytest.mark.parametrize("has_waited", [False, True])
-def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(
-    service: Service, has_waited: bool
-) -> None:
+def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Service, has_waited: bool) -> None:
     """libzmq would keep the unfinished command, which is smaller than a frame, until the handshake times out."""
     with socket.create_connection(("127.0.0.1", int(service.bound.rpartition(":")[2]))) as stranger:
         stranger.sendall(_greeting(b"CURVE") + b"\x06" + (60_000).to_bytes(8))

@@ -31,10 +31,7 @@ def test_the_writes_of_a_flask_view_that_raised_are_rolled_back(
         cluster.current_transaction().enlist(store).append("half")
         raise KeyError("bug")
 
-    with (
-        pytest.raises(TransactionAborted, match="a view raised KeyError") as caught,
-        cluster.transaction(timeout=60),
-    ):
+    with pytest.raises(TransactionAborted, match="a view raised KeyError") as caught, cluster.transaction(timeout=60):
         app.test_client().get("/")
     assert isinstance(caught.value.__cause__, KeyError)
     assert (store.rows, store.held) == ([], {})

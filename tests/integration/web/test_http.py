@@ -109,10 +109,7 @@ def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: S
 
 
 def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -> None:
-    with (
-        pytest.raises(coordlib.TransactionAborted, match="Write each row in only one call"),
-        shop.transaction() as tx,
-    ):
+    with pytest.raises(coordlib.TransactionAborted, match="Write each row in only one call"), shop.transaction() as tx:
         shop.client().post("/stock/200")
         tx._scope.work.expires_ms = shop.cluster._node.clock() + 200
         call = shop.cluster.export_transaction("POST")
@@ -204,10 +201,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     heard: list[str] = []
-    shop.also = lambda tx: (
-        tx.on_commit(lambda: heard.append("commit")),
-        tx.on_abort(lambda: heard.append("abort")),
-    )
+    shop.also = lambda tx: (tx.on_commit(lambda: heard.append("commit")), tx.on_abort(lambda: heard.append("abort")))
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
         (callee,) = tx._scope.work.participants
@@ -262,8 +256,7 @@ def test_only_listed_origins_take_part_also_after_a_redirect(shop: Shop, library
         client.mount("http://", Adapter([listed]))
         if library == "httpx":
             client = httpx.Client(
-                transport=Transport([listed], transport=httpx.HTTPTransport(verify=False)),
-                follow_redirects=True,
+                transport=Transport([listed], transport=httpx.HTTPTransport(verify=False)), follow_redirects=True
             )
         with client:
             with pytest.raises(Undo), shop.transaction():
@@ -290,10 +283,7 @@ def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
 
 def test_a_handler_cannot_leave_the_transaction_by_mistake_with_another_handle(shop: Shop) -> None:
     def use_other(tx: Any) -> None:
-        with (
-            pytest.raises(coordlib.UsageError, match="cluster object of the middleware"),
-            other.transaction(),
-        ):
+        with pytest.raises(coordlib.UsageError, match="cluster object of the middleware"), other.transaction():
             pass
         with other.transaction(propagation="requires_new"):
             other.map("audit")["seen"] = True
@@ -326,9 +316,7 @@ def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("layers", [1, 2])
-def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(
-    shop: Shop, layers: int
-) -> None:
+def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(shop: Shop, layers: int) -> None:
     cluster, app = coordlib.AsyncCluster.local(), FastAPI()
     database = shop.postgres.make("shop")
     for _ in range(layers):  # two, if it is mounted in another application

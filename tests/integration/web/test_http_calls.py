@@ -45,9 +45,7 @@ def shop(cluster: coordlib.Cluster, postgres: Postgres) -> Shop:
 
 
 @pytest.mark.parametrize("library", [httpx, httpx2, requests], ids=lambda module: module.__name__)
-def test_a_call_after_a_yes_vote_is_not_sent_and_aborts_even_if_its_error_is_caught(
-    shop: Shop, library: Any
-) -> None:
+def test_a_call_after_a_yes_vote_is_not_sent_and_aborts_even_if_its_error_is_caught(shop: Shop, library: Any) -> None:
     with serving(shop.app) as url:
         if library is requests:
             client = library.Session()
@@ -58,9 +56,7 @@ def test_a_call_after_a_yes_vote_is_not_sent_and_aborts_even_if_its_error_is_cau
         with client, pytest.raises(TransactionAborted, match="cannot see"), shop.transaction():
             client.get(f"{url}/nothing/200")
             client.post(f"{url}/stock/200")
-            with pytest.raises(
-                UsageError, match=r"one endpoint.*cluster\.service.*outside_trans.*independent_calls"
-            ):
+            with pytest.raises(UsageError, match=r"one endpoint.*cluster\.service.*outside_trans.*independent_calls"):
                 client.get(f"{url}/nothing/200")
     assert (len(shop.requests), shop.names()) == (2, [])
 
@@ -112,17 +108,10 @@ def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib
         return []
 
     services = [f"{ORIGIN}/stock", f"{ORIGIN}:80/stock/returns/", f"{ORIGIN}/billing"]
-    client = httpx.Client(
-        transport=Transport(services, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster)))
-    )
+    client = httpx.Client(transport=Transport(services, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster))))
     paths = ["/stock/a", "/stock/returns/a", "/billing?a", "/stockholm"]
     with cluster.transaction(timeout=LONG):
-        assert [VOTE_HEADER in client.get(ORIGIN + path).headers for path in paths] == [
-            True,
-            True,
-            True,
-            False,
-        ]
+        assert [VOTE_HEADER in client.get(ORIGIN + path).headers for path in paths] == [True, True, True, False]
     with pytest.raises(UsageError, match="/stock/,"), cluster.transaction(timeout=LONG):
         client.get(f"{ORIGIN}/stock/a")
         client.get(f"{ORIGIN}//st%6Fck")
@@ -195,9 +184,7 @@ def test_headers_and_votes_are_compatible_with_version_0_1(shop: Shop) -> None:
         client = httpx.Client(transport=httpx.WSGITransport(shop.app), headers={HEADER: header})
         fields = unseal(keys, CalleeVote, client.get(request.url).headers[VOTE_HEADER], header)
         assert len(fields) == 4
-        return httpx.Response(
-            200, headers={VOTE_HEADER: seal(keys, CalleeVote(*fields), request.headers[HEADER])}
-        )
+        return httpx.Response(200, headers={VOTE_HEADER: seal(keys, CalleeVote(*fields), request.headers[HEADER])})
 
     with shop.transaction():
         shop.client(httpx.MockTransport(as_old_version)).get("/nothing/200?a")
@@ -248,11 +235,7 @@ def test_two_replicas_take_part_behind_nginx_with_a_stripped_prefix(
 ) -> None:
     caller, *hosts = three_members.nodes.values()
     one, other = (Shop(host, postgres) for host in hosts)
-    with (
-        serving(one.app) as first,
-        serving(other.app) as second,
-        through_nginx(tmp_path, first, second) as client,
-    ):
+    with serving(one.app) as first, serving(other.app) as second, through_nginx(tmp_path, first, second) as client:
         with caller.transaction(timeout=LONG), independent_calls():
             client.post("/a%20b/200?c=d").raise_for_status()
             client.post("/e/200").raise_for_status()
@@ -264,9 +247,7 @@ def test_two_replicas_take_part_behind_nginx_with_a_stripped_prefix(
     assert (postgres.rows(), len(one.requests), len(other.requests)) == (["a b", "e"], 2, 2)
 
 
-def test_an_error_page_of_nginx_is_not_blamed_on_the_middleware(
-    cluster: coordlib.Cluster, tmp_path: Path
-) -> None:
+def test_an_error_page_of_nginx_is_not_blamed_on_the_middleware(cluster: coordlib.Cluster, tmp_path: Path) -> None:
     with (
         through_nginx(tmp_path, f"http://127.0.0.1:{free_port()}") as client,
         pytest.raises(VoteMissing, match=r"status 502.*gateway") as caught,
@@ -290,10 +271,7 @@ def test_a_callee_votes_no_if_its_vote_would_not_pass_through_nginx(
         return []
 
     with serving(WSGIMiddleware(app, cluster)) as url, through_nginx(tmp_path, url) as client:
-        with (
-            pytest.raises(TransactionAborted, match=r"4 KiB.*smaller headers"),
-            cluster.transaction(timeout=LONG),
-        ):
+        with pytest.raises(TransactionAborted, match=r"4 KiB.*smaller headers"), cluster.transaction(timeout=LONG):
             client.post(f"/?{calls}").raise_for_status()
         with cluster.transaction(timeout=LONG):
             client.post("/?2").raise_for_status()

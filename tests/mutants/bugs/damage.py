@@ -8,9 +8,7 @@ MUTANTS = (
     Mutant(
         "damage-in-the-middle-is-silently-cut",
         "PAR (FAST'18), NATS 2025: a bad record before good ones is treated as an incomplete write",
-        unit_test(
-            "storage/test_corruption.py", "test_a_flipped_bit_anywhere_before_the_last_write_is_corruption"
-        ),
+        unit_test("storage/test_corruption.py", "test_a_flipped_bit_anywhere_before_the_last_write_is_corruption"),
         [
             Edit(
                 "coordlib.storage.recovery:replay",
@@ -76,7 +74,7 @@ MUTANTS = (
     Mutant(
         "etcd-records-are-not-chained",
         "after a restore of etcd, a member goes on with another history",
-        unit_test("node/test_etcd_log.py", "test_a_member_notices_a_restore_after_the_log_has_grown_again"),
+        unit_test("node/etcd_log/test_log.py", "test_a_member_notices_a_restore_after_the_log_has_grown_again"),
         [
             Edit(
                 "coordlib.node.etcd_log.records:Records.take",

@@ -44,16 +44,14 @@ MUTANTS = (
     Mutant(
         "copy-goes-back-to-what-a-slower-member-has",
         "a client changes to a slower member, and a read returns an older state than the one before it",
-        unit_test("node/test_copies.py", "test_a_slower_member_does_not_take_the_copy_back"),
-        [
-            Edit("coordlib.node.client.copies:Copies._ask", "sequence=revision", "sequence=_mutant_hit(0)"),
-        ],
+        unit_test("node/client/test_copies.py", "test_a_slower_member_does_not_take_the_copy_back"),
+        [Edit("coordlib.node.client.copies:Copies._ask", "sequence=revision", "sequence=_mutant_hit(0)")],
     ),
     Mutant(
         "deletion-comes-back-to-life",
         "Cassandra's zombies: a replica that was away for longer than gc_grace_seconds revives deleted rows",
         unit_test(
-            "node/test_gossip.py", "test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long"
+            "node/gossip/test_gossip.py", "test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long"
         ),
         [
             Edit(
@@ -84,13 +82,7 @@ MUTANTS = (
         "repeated-append-adds-the-events-again",
         "a retry after an unknown outcome duplicates events",
         unit_test("machine/test_streams.py", "test_a_repeated_append_has_the_first_result_and_adds_nothing"),
-        [
-            Edit(
-                "coordlib.machine.streams:Streams.append",
-                "if known:",
-                "if known and not _mutant_hit():",
-            )
-        ],
+        [Edit("coordlib.machine.streams:Streams.append", "if known:", "if known and not _mutant_hit():")],
     ),
     Mutant(
         "snapshot-does-not-wait-for-its-events",

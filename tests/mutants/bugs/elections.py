@@ -154,7 +154,9 @@ MUTANTS = (
     Mutant(
         "new-disk-is-counted-for-the-old-one",
         "RethinkDB #5289: a member with an old configuration is elected by an empty disk with a known name",
-        unit_test("node/test_members.py", "test_a_new_disk_does_not_vote_in_the_place_of_the_old_one"),
+        unit_test(
+            "node/member/test_membership_changes.py", "test_a_new_disk_does_not_vote_in_the_place_of_the_old_one"
+        ),
         [
             Edit(
                 "coordlib.node.raft_log.replicated_log:ReplicatedLog._is_namesake",

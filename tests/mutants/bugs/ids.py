@@ -15,11 +15,7 @@ MUTANTS = (
                 "begin = max(now, ended, wanted.unit_at(self.floor_ms))",
                 "begin = _mutant_hit(max(now, wanted.unit_at(self.floor_ms)))",
             ),
-            Edit(
-                "coordlib.machine.ids:IdWindows._choose",
-                "first[0] <= now:",
-                "(first[0] <= now or _mutant_hit()):",
-            ),
+            Edit("coordlib.machine.ids:IdWindows._choose", "first[0] <= now:", "(first[0] <= now or _mutant_hit()):"),
         ],
     ),
     Mutant(

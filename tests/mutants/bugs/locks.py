@@ -69,9 +69,7 @@ MUTANTS = (
     Mutant(
         "withdrawn-request-is-executed-when-it-arrives",
         "Jepsen etcd client: an abandoned acquisition gets the lock later, and nobody releases it",
-        unit_test(
-            "machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"
-        ),
+        unit_test("machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"),
         [
             Edit(
                 "coordlib.machine.locks:Locks._release",
@@ -121,7 +119,7 @@ MUTANTS = (
     Mutant(
         "session-has-no-margin-for-drift",
         "clock drift: the holder with the slower clock trusts its session too long",
-        unit_test("node/test_session.py", "test_a_keep_alive_counts_from_its_sending"),
+        unit_test("node/client/test_session.py", "test_a_keep_alive_counts_from_its_sending"),
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._earliest_expiry",

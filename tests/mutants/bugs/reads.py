@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "follower-answers-queries",
         "jgroups-raft #208: stale reads by default",
-        unit_test("node/test_requests.py", "test_a_follower_points_to_the_leader"),
+        unit_test("node/member/test_requests.py", "test_a_follower_points_to_the_leader"),
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._hold_or_redirect",
@@ -111,11 +111,7 @@ MUTANTS = (
         "Thesis §6.4.1: an election by transfer does not wait for the end of the read lease",
         scenario("reads-a-lease-ends-with-a-transfer"),
         [
-            Edit(
-                "coordlib.raft.leader:LeaderState._send_timeout_now",
-                "self._lease.is_void = True",
-                "_mutant_hit()",
-            ),
+            Edit("coordlib.raft.leader:LeaderState._send_timeout_now", "self._lease.is_void = True", "_mutant_hit()"),
             Edit(
                 "coordlib.raft.leader:LeaderState._is_lease_valid",
                 "if not self.is_open or self.transfer_target:",

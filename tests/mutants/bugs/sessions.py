@@ -60,7 +60,7 @@ MUTANTS = (
     Mutant(
         "refusal-of-a-retry-is-reported-as-failure",
         "maelstrom: the first attempt may have been applied although the retry is refused",
-        unit_test("node/test_session.py", "test_session_expiry_is_definite_only_for_the_first_attempt"),
+        unit_test("node/client/test_session.py", "test_session_expiry_is_definite_only_for_the_first_attempt"),
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._refused",
@@ -72,7 +72,7 @@ MUTANTS = (
     Mutant(
         "definite-error-for-what-may-commit",
         "RedisRaft #23: NOLEADER for a command that the next leader commits",
-        unit_test("node/test_requests.py", "test_losing_the_leadership_answers_everybody"),
+        unit_test("node/member/test_requests.py", "test_losing_the_leadership_answers_everybody"),
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._redirect_waiting",
@@ -85,9 +85,7 @@ MUTANTS = (
     Mutant(
         "snapshot-lacks-the-replies",
         "Thesis §6.3: without its stored replies, a restored member executes retries again",
-        unit_test(
-            "machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"
-        ),
+        unit_test("machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"),
         [
             Edit(
                 "coordlib.machine.sessions:_freeze",
@@ -99,7 +97,7 @@ MUTANTS = (
     Mutant(
         "duplicate-call-is-delivered-twice",
         "at-least-once delivery: a message that the network duplicates executes twice",
-        unit_test("node/test_calls.py", "test_a_call_is_delivered_once_and_only_to_its_session"),
+        unit_test("node/network/test_calls.py", "test_a_call_is_delivered_once_and_only_to_its_session"),
         [
             Edit(
                 "coordlib.node.network.calls:_Numbered._is_new",
@@ -129,7 +127,7 @@ MUTANTS = (
     Mutant(
         "client-takes-no-detour-around-a-silent-leader",
         "Alquraan et al., OSDI 2018: a partial partition stops clients that could reach a majority",
-        unit_test("node/test_client.py", "test_a_client_goes_around_a_silent_leader_and_returns_later"),
+        unit_test("node/client/test_kernel.py", "test_a_client_goes_around_a_silent_leader_and_returns_later"),
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel._begin_detour",

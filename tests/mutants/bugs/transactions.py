@@ -35,25 +35,13 @@ MUTANTS = (
         "callee-is-unpinned-before-the-decision",
         "the lock of a dead callee passes on although its transaction can still commit",
         "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision",
-        [
-            Edit(
-                "coordlib.txn.recovery:_is_abandoned_gen",
-                "return is_committed is not None",
-                "return _mutant_hit()",
-            )
-        ],
+        [Edit("coordlib.txn.recovery:_is_abandoned_gen", "return is_committed is not None", "return _mutant_hit()")],
     ),
     Mutant(
         "recovery-commits-a-duplicate-request",
         "a proxy has delivered a request twice, and both executions commit",
         _OVER_HTTP,
-        [
-            Edit(
-                "coordlib.txn.recovery:recover_gen",
-                "pending is None or branch.bqual in pending",
-                "_mutant_hit()",
-            )
-        ],
+        [Edit("coordlib.txn.recovery:recover_gen", "pending is None or branch.bqual in pending", "_mutant_hit()")],
     ),
     Mutant(
         "recovery-presumes-abort-after-a-commit",
@@ -178,9 +166,7 @@ MUTANTS = (
     Mutant(
         "horizon-moves-back",
         "a transaction that began early and finishes late: newer forgotten outcomes count as aborted again",
-        unit_test(
-            "machine/test_transactions.py", "test_the_horizon_stays_when_an_early_commit_finishes_late"
-        ),
+        unit_test("machine/test_transactions.py", "test_the_horizon_stays_when_an_early_commit_finishes_late"),
         [
             Edit(
                 "coordlib.machine.transactions:Transactions._tidy",

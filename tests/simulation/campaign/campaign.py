@@ -37,9 +37,7 @@ from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["Outcome", "main", "run_seeds"]
 
-logging.getLogger("coordlib").addHandler(
-    logging.NullHandler()
-)  # log lines about simulated faults are not needed
+logging.getLogger("coordlib").addHandler(logging.NullHandler())  # log lines about simulated faults are not needed
 
 MARKS_FROM_SEEDS = 100
 """A campaign with so many seeds must reach every situation at least once."""
@@ -74,9 +72,7 @@ def _run_one(seed: int) -> Outcome:
     try:
         report = simulate(seed)
     except Violation as violation:
-        return Outcome(
-            seed, None, violation.check, violation.message, violation.at_ms, process_time() - began
-        )
+        return Outcome(seed, None, violation.check, violation.message, violation.at_ms, process_time() - began)
     finally:
         gc.enable()
         gc.collect()
@@ -104,15 +100,11 @@ def _hung_seeds(reports: str) -> list[Outcome]:
             stack = report.read()
         os.unlink(path)
         if stack:
-            found.append(
-                Outcome(int(name), None, HANGS, f"the seed does not end; it was here:\n{stack}", 0, 0.0)
-            )
+            found.append(Outcome(int(name), None, HANGS, f"the seed does not end; it was here:\n{stack}", 0, 0.0))
     return found
 
 
-def _run_all(
-    run: Callable[[int], Outcome], seeds: Sequence[int], jobs: int, limit_seconds: float
-) -> Iterator[Outcome]:
+def _run_all(run: Callable[[int], Outcome], seeds: Sequence[int], jobs: int, limit_seconds: float) -> Iterator[Outcome]:
     # A seed that hangs ends the whole pool. The other unfinished seeds run again in a new pool.
     left = dict.fromkeys(seeds)
     with TemporaryDirectory() as reports:
@@ -207,9 +199,7 @@ class _Totals:
             f"{self.keys} histories checked, {self.unknown} without a verdict"
         )
         print("faults:     " + ", ".join(f"{name} {count}" for name, count in sorted(self.faults.items())))
-        print(
-            "situations: " + ", ".join(f"{name} {count}" for name, count in sorted(self.marks.counts.items()))
-        )
+        print("situations: " + ", ".join(f"{name} {count}" for name, count in sorted(self.marks.counts.items())))
 
 
 def _show_failure(outcome: Outcome, *, is_shrunk: bool) -> None:
@@ -218,9 +208,7 @@ def _show_failure(outcome: Outcome, *, is_shrunk: bool) -> None:
     if is_shrunk:
         plan = draw_plan(outcome.seed)
         reduction, runs = shrink(plan, outcome.check, _attempt)
-        print(
-            f"reduced in {runs} runs to {len(reduction.faults or ())} of {len(plan.faults)} faults; to repeat it:"
-        )
+        print(f"reduced in {runs} runs to {len(reduction.faults or ())} of {len(plan.faults)} faults; to repeat it:")
         arguments += " " + reduction.arguments()
     print(f"    python -m tests.simulation.campaign {arguments}", flush=True)
 
@@ -248,9 +236,7 @@ def _campaign(options: argparse.Namespace) -> int:
             for outcome in run_seeds(again, jobs=options.jobs, hash_seed="4711")
             if (outcome.report.trace if outcome.report else "") != total.traces.get(outcome.seed, "")
         ]
-        print(
-            f"{len(again)} seeds run again in other processes with another PYTHONHASHSEED: {len(differing)} differ"
-        )
+        print(f"{len(again)} seeds run again in other processes with another PYTHONHASHSEED: {len(differing)} differ")
         if differing:
             print(f"these seeds gave different runs: {sorted(differing)}")
             is_good = False
@@ -302,23 +288,14 @@ def _single(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m tests.simulation.campaign", description=__doc__.split("\n\n")[0]
-    )
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.campaign", description=__doc__.split("\n\n")[0])
     parser.add_argument("--seeds", default="100", help="N (the first N) or A-B, both included")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
-    parser.add_argument(
-        "--twice", type=int, default=0, help="run the first N seeds again, and compare the traces"
-    )
+    parser.add_argument("--twice", type=int, default=0, help="run the first N seeds again, and compare the traces")
     parser.add_argument("--seed", type=int, help="run one seed, and print its plan")
+    parser.add_argument("--faults", type=_numbers, help="only these faults of the plan, by position; or: none")
     parser.add_argument(
-        "--faults", type=_numbers, help="only these faults of the plan, by position; or: none"
-    )
-    parser.add_argument(
-        "--calm",
-        type=_names,
-        default=(),
-        help="use mild values for some of settings,forming,network,disk,clock",
+        "--calm", type=_names, default=(), help="use mild values for some of settings,forming,network,disk,clock"
     )
     parser.add_argument("--without", type=_names, default=(), help="leave out these services")
     parser.add_argument("--history", help="write the history of all operations to this file")

@@ -44,9 +44,7 @@ class EtcdInvariants(Invariants):
             if key == CLUSTER:
                 self._keyring.read(value)
             elif key == LEADER:
-                self._leader = (
-                    LeaderEntry(*cbor.decode(self._keyring.open(key, value))) if value else LeaderEntry()
-                )
+                self._leader = LeaderEntry(*cbor.decode(self._keyring.open(key, value))) if value else LeaderEntry()
                 if self._leader.term:
                     self._term_begun(self._leader)
             elif key.startswith(RECORDS) and value:
@@ -54,9 +52,7 @@ class EtcdInvariants(Invariants):
 
     def _term_begun(self, leader: LeaderEntry) -> None:
         if leader.term <= max(self.leaders, default=0):
-            raise Violation(
-                "election safety", f"{leader.name} begins term {leader.term} after {max(self.leaders)}"
-            )
+            raise Violation("election safety", f"{leader.name} begins term {leader.term} after {max(self.leaders)}")
         self.leaders[leader.term] = leader.name
         self._batch = b""
 
@@ -65,9 +61,7 @@ class EtcdInvariants(Invariants):
         if key != record_key(self._records_count):
             raise Violation("one log", f"{key!r} is written as record {self._records_count}")
         if term != self._leader.term:
-            raise Violation(
-                "guarded write", f"a record of term {term} is written while etcd has {self._leader}"
-            )
+            raise Violation("guarded write", f"a record of term {term} is written while etcd has {self._leader}")
         self._batch += piece
         if not is_last:
             return
@@ -79,9 +73,7 @@ class EtcdInvariants(Invariants):
             kind = EntryKind.COMMAND if data else EntryKind.NOOP
             self.committed[self.committed_max] = _Committed(term, kind, data, term)
 
-    def started(
-        self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False
-    ) -> None:
+    def started(self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False) -> None:
         life = self._lives[process.name] = _Life(0, 0)
         log = process._kernel.log
         confirm_read, advance = log.confirm_read, log.advance
@@ -95,7 +87,9 @@ class EtcdInvariants(Invariants):
             is_busy = advance(now)
             for read, index in log.confirmed:
                 if index < (floor := floors.pop(id(read))):
-                    text = f"{process.name} answers a read from entry {index}, but {floor} was committed before the read"
+                    text = (
+                        f"{process.name} answers a read from entry {index}, but {floor} was committed before the read"
+                    )
                     raise Violation("current read", text)
             if log.restored is not None:
                 self._marks.hit("etcd_fell_behind" if life.applied else "etcd_snapshot_loaded")

@@ -3,11 +3,12 @@
 It begins with a healthy cluster. Network and disks are mild, and the load continues. Each application that can reach a
 majority writes once a second, and must get a write done at least every `PROGRESS_MS` (check "progress").
 
-It must also keep its session (check "session kept"). Many TTLs of the simulator are too short for an election or a detour. So
-a session may run out until `ELECTION_GRACE_MS` after an election, and during the detours around silent links.
+It must also keep its session (check "session kept"). Many TTLs of the simulator are too short for an election or a
+detour. So a session may run out until `ELECTION_GRACE_MS` after an election, and during the detours around silent
+links.
 
-A member with priority 0 deliberately waits two extra election timeouts before it campaigns. That time does not count against
-`PROGRESS_MS` if only such members have the longest log.
+A member with priority 0 deliberately waits two extra election timeouts before it campaigns. That time does not count
+against `PROGRESS_MS` if only such members have the longest log.
 """
 
 from __future__ import annotations
@@ -91,9 +92,7 @@ class FaultyMinority:
         """Return the extra time that the members with the longest log wait before the first of them campaigns."""
         if self._world.etcd:
             return 0
-        ends = {
-            each: each.kernel.status(each.clock()).get("last_index", 0) for each in self._world.up_members
-        }
+        ends = {each: each.kernel.status(each.clock()).get("last_index", 0) for each in self._world.up_members}
         return min(
             0 if each.kernel.profiles.own.priority else 2 * each.timing.election_ms_max
             for each, end in ends.items()
@@ -133,9 +132,7 @@ class FaultyMinority:
             put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now, None)
             application.write = process.start_operation(put)
         if now - application.since_ms > PROGRESS_MS + application.allowance_ms:
-            raise Violation(
-                "progress", f"{process.name} gets no write done within {PROGRESS_MS} ms {self._describe()}"
-            )
+            raise Violation("progress", f"{process.name} gets no write done within {PROGRESS_MS} ms {self._describe()}")
 
     def _describe(self) -> str:
         leader = self._world.leader

@@ -1,7 +1,8 @@
 """An operator who changes the members of a simulated cluster, while the faults go on.
 
-Every machine always runs a node. When its member is removed or replaced, the machine gets an empty disk, and its node waits
-to be added again. So names pass to new disks all the time. The operator does not wait for one change before the next one.
+Every machine always runs a node. When its member is removed or replaced, the machine gets an empty disk, and its node
+waits to be added again. So names pass to new disks all the time. The operator does not wait for one change before the
+next one.
 """
 
 from __future__ import annotations
@@ -105,9 +106,7 @@ class Operator:
 
     def _some_change(self, members: _MembersBase) -> OpGen[None]:
         world, chance, names = self._world, self._chance, list(self._newest.records)
-        outside = {
-            name: at for name, at in world.members.items() if name not in names and chance.random() < 0.8
-        }
+        outside = {name: at for name, at in world.members.items() if name not in names and chance.random() < 0.8}
         leader, drawn = world.leader, chance.random()
         one = leader.name if leader is not None and chance.random() < 0.3 else chance.choice(names)
         if outside and drawn < 0.6:

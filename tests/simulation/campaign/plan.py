@@ -1,8 +1,8 @@
 """The plan of a seed: the size of the cluster, its settings, its load and its faults.
 
-Each seed uses a different selection of everything (swarm testing: Groce et al., ISSTA 2012). If all faults happened in each
-run, none would reach the situations that need long runs with one kind of fault. The plan is complete before the run starts,
-so it can be printed, reduced and repeated.
+Each seed uses a different selection of everything (swarm testing: Groce et al., ISSTA 2012). If all faults happened in
+each run, none would reach the situations that need long runs with one kind of fault. The plan is complete before the
+run starts, so it can be printed, reduced and repeated.
 """
 
 from __future__ import annotations
@@ -137,9 +137,7 @@ class Plan:
 
     def world_settings(self) -> dict[str, Any]:
         """The keyword arguments of `World`."""
-        names = (
-            "members timings tunings limits network disk clock is_sealed reads_by_lease segment_size_bytes"
-        )
+        names = "members timings tunings limits network disk clock is_sealed reads_by_lease segment_size_bytes"
         return {name: getattr(self, name) for name in names.split()}
 
 
@@ -216,9 +214,7 @@ def draw_plan(seed: int) -> Plan:
         ),
         forming_faults=_draw_forming_faults(chance, members),
         bootstrap=tuple(
-            f"n{number}"
-            for number in range(1, members + 1)
-            if chance.random() < chance.choice((0.0, 0.0, 0.4))
+            f"n{number}" for number in range(1, members + 1) if chance.random() < chance.choice((0.0, 0.0, 0.4))
         ),
         is_sealed=chance.random() < 0.04,
         reads_by_lease=chance.random() < 0.5,
@@ -237,11 +233,7 @@ def draw_plan(seed: int) -> Plan:
 def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
     """Each shard costs as much as a cluster. So these plans have few members and few heartbeats."""
     timing = Timing(
-        heartbeat_ms=250,
-        election_ms_min=1000,
-        election_ms_max=1500,
-        session_ttl_ms=5000,
-        request_timeout_ms=3000,
+        heartbeat_ms=250, election_ms_min=1000, election_ms_max=1500, session_ttl_ms=5000, request_timeout_ms=3000
     )
     kinds = FAULT_KINDS.keys() - {"mute_leaders"}
     return replace(
@@ -251,9 +243,7 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
         clients=2,
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
-        faults=draw_faults(
-            chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds
-        ),
+        faults=draw_faults(chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds),
         forming_faults=_draw_forming_faults(chance, 3),
     )
 
@@ -277,9 +267,7 @@ def _add_rare_faults(chance: RandomStream, plan: Plan) -> Plan:
     faults = list(plan.faults)
     for kind, (share, count) in RARE_FAULTS.items():
         if plan.members >= FAULT_KINDS[kind].members_min and chance.random() < share:
-            faults += [
-                draw_fault(chance, kind, chance.randint(FAULTS_FROM_MS, SAFETY_MS)) for _ in range(count)
-            ]
+            faults += [draw_fault(chance, kind, chance.randint(FAULTS_FROM_MS, SAFETY_MS)) for _ in range(count)]
     return replace(plan, faults=tuple(sorted(faults)))
 
 
@@ -297,9 +285,7 @@ def _add_operator(chance: RandomStream, plan: Plan) -> Plan:
     """In some plans, change the members. These spoil no disks: any two members may be all the voters."""
     if chance.random() >= OPERATOR_SHARE:
         return plan
-    faults = (
-        fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults
-    )
+    faults = (fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults)
     return replace(plan, has_operator=True, faults=tuple(sorted(faults)))
 
 

@@ -107,20 +107,13 @@ class _Run:
         self.are_clocks_bounded = self.world.are_clocks_bounded
         etcd = self.world.etcd = SimulatedEtcd(self.world) if plan.has_etcd else None
         self.invariants = (Invariants if etcd is None else partial(EtcdInvariants, etcd))(
-            list(self.world.members),
-            self.marks,
-            are_clocks_bounded=self.are_clocks_bounded,
-            limits=plan.limits,
+            list(self.world.members), self.marks, are_clocks_bounded=self.are_clocks_bounded, limits=plan.limits
         )
         self.world.observer = self.invariants
         self.history = history
         self.workload = Workload(self.world, plan.load, history=self.history, marks=self.marks)
         self.injector = (FaultInjector if etcd is None else EtcdFaultInjector)(
-            self.world,
-            plan.faults,
-            on_restart=self.workload.start,
-            on_end=self._process_ended,
-            marks=self.marks,
+            self.world, plan.faults, on_restart=self.workload.start, on_end=self._process_ended, marks=self.marks
         )
         self.operator = Operator(self.world, self.marks)
         self._probes = 0
@@ -220,9 +213,7 @@ class _Run:
             return set(core)
         self.injector.heal()
         self._await(
-            QUIET_MS_MAX,
-            "members with lost data do not catch up",
-            lambda: not any(map(self._is_behind, behind)),
+            QUIET_MS_MAX, "members with lost data do not catch up", lambda: not any(map(self._is_behind, behind))
         )
         return set(drawn)
 
@@ -395,14 +386,12 @@ class _Run:
         )
 
 
-def _backing_off_gen(
-    process: ClientProcess, operation: Generator[Any, bytes, Any]
-) -> Generator[Any, bytes, None]:
+def _backing_off_gen(process: ClientProcess, operation: Generator[Any, bytes, Any]) -> Generator[Any, bytes, None]:
     """
     Run `operation`, and repeat each query that is refused with `Overloaded` until its deadline.
 
-    Some plans give the leader room for only three reads, which each burst of keep-alives fills. Starting a long series of
-    reads again would only run into the next burst.
+    Some plans give the leader room for only three reads, which each burst of keep-alives fills. Starting a long series
+    of reads again would only run into the next burst.
     """
     with suppress(StopIteration):
         step = next(operation)

@@ -1,7 +1,8 @@
 """Run a seed with shards. Each shard is a world with the usual faults and invariants, and all worlds share one time.
 
 A shard is an ordinary cluster, which the other seeds test. So these seeds test what lies between shards: see
-`workload.sharded`. Their applications run on simulated threads and use `Cluster` itself, with its routing and its recovery.
+`workload.sharded`. Their applications run on simulated threads and use `Cluster` itself, with its routing and its
+recovery.
 
 A fault hits one shard, or all shards of a machine. An operator changes the members of each shard on its own,
 as after interrupted commands. Afterwards the leaders must spread: without one member, and with all.
@@ -71,9 +72,7 @@ def shard_worlds(seed: int, count: int, **settings: Any) -> list[World]:
     """A world for each shard. `run` of the first one runs all."""
     worlds = [World(seed * SHARDS_MAX, group=group_of(0, count), **settings)]
     for index in range(1, count):
-        worlds.append(
-            _LaterShard(worlds[0], seed * SHARDS_MAX + index, group=group_of(index, count), **settings)
-        )
+        worlds.append(_LaterShard(worlds[0], seed * SHARDS_MAX + index, group=group_of(index, count), **settings))
     return worlds
 
 
@@ -125,10 +124,7 @@ class ShardedRun:
         self._is_finishing = False
         for index, world in enumerate(self._worlds):
             world.observer = Invariants(
-                list(world.members),
-                self._marks,
-                are_clocks_bounded=world.are_clocks_bounded,
-                limits=plan.limits,
+                list(world.members), self._marks, are_clocks_bounded=world.are_clocks_bounded, limits=plan.limits
             )
             self._observers.append(world.observer)
             self._injectors.append(FaultInjector(world, self._share(plan.faults, index), marks=self._marks))
@@ -252,11 +248,7 @@ class ShardedRun:
             injector.heal()
         for operator in self._operators:
             operator.restore()
-        self._await(
-            "liveness",
-            lambda: all(one.is_done for one in self._operators),
-            lambda: "changes of members go on",
-        )
+        self._await("liveness", lambda: all(one.is_done for one in self._operators), lambda: "changes of members go on")
         # First: a member that has lost data does not vote, so it makes no majority with one other.
         self._await("liveness", lambda: not self._behind(), lambda: f"{self._behind()} do not catch up")
         for gone in ([self.world.choices.stream("core").choice(names)], []):

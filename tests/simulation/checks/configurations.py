@@ -28,9 +28,7 @@ class Configurations:
     def _in_force(self, index: int, terms: dict[int, int]) -> tuple[int, int]:
         """Return the position of the configuration at an index of a log with these terms."""
         return max(
-            (at, term)
-            for at, term in self._written
-            if at <= index and terms.get(at, self._committed_term(at)) == term
+            (at, term) for at, term in self._written if at <= index and terms.get(at, self._committed_term(at)) == term
         )
 
     def written(self, entry: Entry, terms: dict[int, int], last_index: Callable[[str], int]) -> None:
@@ -46,11 +44,7 @@ class Configurations:
         if self._committed_term(position[0]) != position[1]:
             raise Violation("joint consensus", f"entry {entry.index} follows {old}, which is not committed")
         for record in records:
-            if (
-                record.name in new.voters
-                and record.name not in old.voters
-                and last_index(record.name) < record.since
-            ):
+            if record.name in new.voters and record.name not in old.voters and last_index(record.name) < record.since:
                 raise Violation("caught up", f"entry {entry.index} lets {record.name} vote without the log")
         if new.outgoing and not set(new.voters) & set(new.outgoing):
             self._marks.hit("voters_all_exchanged")
@@ -61,9 +55,7 @@ class Configurations:
         """Whether these disks can commit an entry. Its leader may have a later configuration by then."""
         in_force = self._in_force(index, terms)
         return any(
-            all(
-                2 * sum(name in holders for name in half) > len(half) for half in (voters, outgoing or voters)
-            )
+            all(2 * sum(name in holders for name in half) > len(half) for half in (voters, outgoing or voters))
             for position, (voters, _, outgoing) in self._written.items()
             if position == in_force or position[0] > index
         )

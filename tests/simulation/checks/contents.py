@@ -112,7 +112,8 @@ class Contents:
         Return the position of the first condition of a decision that does not hold, or -1.
 
         Args:
-            answered: What the machine says. It may not know whether a range of a map that has changed is still the same.
+            answered: What the machine says. It may not know whether a range of a map that has changed is still the
+                same.
         """
         for place, (kind, name, *rest) in enumerate(conditions):
             content = self._maps.get(name, {})
@@ -167,9 +168,7 @@ class Contents:
         values = list(found.values())
         return self._first(list(found), lambda then: then == values, since)
 
-    def was(
-        self, places: Sequence[Place], predicate: Callable[[list[bytes | None]], bool], since: int = 0
-    ) -> bool:
+    def was(self, places: Sequence[Place], predicate: Callable[[list[bytes | None]], bool], since: int = 0) -> bool:
         """Whether the values at these places satisfied the predicate at one revision, `since` or later."""
         return self._first(places, predicate, since) is not None
 

@@ -1,7 +1,7 @@
 """A model of transactions: a second implementation of their rules, driven by the log. Each gtid has one outcome for ever.
 
-The model forgets nothing. It follows the first member that applies each command, and computes the expected decision from
-the time, the held locks and the content of the maps (contents.py).
+The model forgets nothing. It follows the first member that applies each command, and computes the expected decision
+from the time, the held locks and the content of the maps (contents.py).
 """
 
 from __future__ import annotations
@@ -85,9 +85,7 @@ class Decisions:
         if opcode == Transactions.catch_up.number and args[1] > self.now_ms:
             self._offset_ms += args[1] - self.now_ms
             self.now_ms = args[1]
-        is_ephemeral = (
-            opcode == Maps.put_expiring.number and args[4] is None
-        )  # the model has no keys with a ttl
+        is_ephemeral = opcode == Maps.put_expiring.number and args[4] is None  # the model has no keys with a ttl
         if opcode not in _TX_COMMANDS and opcode not in MAP_COMMANDS and not is_ephemeral:
             return
         if session and (session, sequence) in self._seen:
@@ -137,7 +135,8 @@ class Decisions:
             if not self._may_be_forgotten(gtid):
                 raise Violation(
                     "horizon",
-                    f"entry {index} ({what}) answers UNKNOWN for {gtid.hex()}, but no newer transaction could be forgotten yet",
+                    f"entry {index} ({what}) answers UNKNOWN for {gtid.hex()}, "
+                    "but no newer transaction could be forgotten yet",
                 )
             self._marks.hit("tx_outcome_forgotten")
             return True
@@ -152,9 +151,7 @@ class Decisions:
             raise Violation("one outcome", f"{decision}, but entry {index} ({what}) answers {results}")
         is_later = not decision.is_committed and reason == "deadline"  # its record is no longer needed
         if not is_later and results != decision.result[: len(results)]:
-            raise Violation(
-                "one outcome", f"{decision} with {decision.result}, but entry {index} answers {results}"
-            )
+            raise Violation("one outcome", f"{decision} with {decision.result}, but entry {index} answers {results}")
         return True
 
     def _may_be_forgotten(self, gtid: bytes) -> bool:
@@ -165,9 +162,7 @@ class Decisions:
         finished = [d.gtid for d in self.all.values() if d.is_committed and not d.pending]
         is_crowded = len(finished) > limits.tx_finished_max
         due_ms = self.now_ms - limits.tx_lifetime_ms - limits.tx_retention_ms
-        return any(
-            mint_ms_of(other) >= mint_ms and (is_crowded or mint_ms_of(other) < due_ms) for other in finished
-        )
+        return any(mint_ms_of(other) >= mint_ms and (is_crowded or mint_ms_of(other) < due_ms) for other in finished)
 
     def _may_refuse_old(self, gtid: bytes) -> bool:
         """Whether there are so many aborted transactions that none of this age may commit any more."""
@@ -181,8 +176,7 @@ class Decisions:
             return
         if results[0] != TxStatus.ABORTED:
             raise Violation(
-                "one outcome",
-                f"entry {index} (RESOLVE) answers {results} for {gtid.hex()}, which was never decided",
+                "one outcome", f"entry {index} (RESOLVE) answers {results} for {gtid.hex()}, which was never decided"
             )
         self.all[gtid] = Decision(gtid, False, results[1], index, [*results, 0, -1], ())
 
@@ -232,7 +226,8 @@ class Decisions:
             if not is_right:
                 raise Violation(
                     "decision",
-                    f"{what}: the time is {self.now_ms}, the deadline {deadline_ms}, the first failed condition {place}",
+                    f"{what}: the time is {self.now_ms}, the deadline {deadline_ms}, "
+                    f"the first failed condition {place}",
                 )
             self._marks.hit(f"tx_aborted_{reason}")
         else:
@@ -242,9 +237,7 @@ class Decisions:
                 self._marks.hit("tx_decided_out_of_order")
             self._last = max(self._last, gtid)
             committed = status == TxStatus.COMMITTED
-            self.all[gtid] = Decision(
-                gtid, committed, reason, index, results, participants if committed else ()
-            )
+            self.all[gtid] = Decision(gtid, committed, reason, index, results, participants if committed else ())
 
     # -- members
 
@@ -264,13 +257,9 @@ class Decisions:
         """Compare a member's records at the end with the model: outcomes and pending branches."""
         for gtid, decision in self.all.items():
             try:
-                status, _, _, _, _, pending, _ = commands.decode_reply(
-                    machine.query(Transactions.state.encode(gtid))
-                )
+                status, _, _, _, _, pending, _ = commands.decode_reply(machine.query(Transactions.state.encode(gtid)))
             except CoordError as error:
-                raise Violation(
-                    "one outcome", f"{member} cannot return the outcome: {decision}: {error}"
-                ) from error
+                raise Violation("one outcome", f"{member} cannot return the outcome: {decision}: {error}") from error
             expected = TxStatus.COMMITTED if decision.is_committed else TxStatus.ABORTED
             if status == TxStatus.UNKNOWN and not decision.pending and self._may_be_forgotten(gtid):
                 continue
@@ -278,6 +267,5 @@ class Decisions:
                 raise Violation("one outcome", f"{decision}, but {member} answers {TxStatus(status).name}")
             if {bqual for _, _, bqual in pending} != decision.pending.keys():
                 raise Violation(
-                    "pending branch",
-                    f"{decision}; pending on {member}: {pending}, expected: {list(decision.pending)}",
+                    "pending branch", f"{decision}; pending on {member}: {pending}, expected: {list(decision.pending)}"
                 )

@@ -1,8 +1,8 @@
 """Invariants of every simulated cluster, checked from outside after every event.
 
-The Raft core checks itself with `invariant()`, but these checks do not rely on it. They learn the content of a disk from the
-writes of the storage and from the disk itself, promises from sent messages, and applied commands from their replies. So they
-also find a defect that breaks the core's own checks.
+The Raft core checks itself with `invariant()`, but these checks do not rely on it. They learn the content of a disk
+from the writes of the storage and from the disk itself, promises from sent messages, and applied commands from their
+replies. So they also find a defect that breaks the core's own checks.
 
 The names are those of `Violation.check`:
 
@@ -75,9 +75,7 @@ from tests.simulation.checks.model import LogModel, Observed, parts_of
 
 __all__ = ["Invariants"]
 
-ALARMS: Final = frozenset(
-    {"disk.behind", "disk.differs", "members.differ", "cluster.differs", "snapshot.unreadable"}
-)
+ALARMS: Final = frozenset({"disk.behind", "disk.differs", "members.differ", "cluster.differs", "snapshot.unreadable"})
 FILES_OPEN_MAX: Final = 8
 
 LOOK_EVERY: Final = 16
@@ -112,9 +110,7 @@ class _Disk:
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, "")
-        self.forgotten = (
-            0  # acknowledged up to here before a fault damaged the disk; a leader may still rely on it
-        )
+        self.forgotten = 0  # acknowledged up to here before a fault damaged the disk; a leader may still rely on it
         self.inherited = 0  # the end of earlier disks with this name
         self.base = 0  # a snapshot replaces all entries up to here
         self.terms: dict[int, int] = {}  # index -> term
@@ -189,9 +185,7 @@ class Invariants:
         self._lives: dict[str, _Life] = {}
         self._votes: dict[tuple[str, int], str] = {}
         self.leaders: dict[int, str] = {}
-        self._entries: dict[
-            tuple[int, int], tuple[int, int, bytes]
-        ] = {}  # -> term of the previous entry, kind, data
+        self._entries: dict[tuple[int, int], tuple[int, int, bytes]] = {}  # -> term of the previous entry, kind, data
         self.committed: dict[int, _Committed] = {}
         self.committed_max = 0
         self._outcomes: dict[int, _Outcome] = {}
@@ -216,9 +210,7 @@ class Invariants:
 
     # -- disks -------------------------------------------------------------------------------------------------------
 
-    def started(
-        self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False
-    ) -> None:
+    def started(self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False) -> None:
         """
         Check the disk of a member that has just started.
 
@@ -260,15 +252,12 @@ class Invariants:
             self._cluster_uuid = self._cluster_uuid or uuid
             if uuid != self._cluster_uuid:
                 raise Violation(
-                    "one cluster",
-                    f"{name} belongs to cluster {uuid.hex()}, others to {self._cluster_uuid.hex()}",
+                    "one cluster", f"{name} belongs to cluster {uuid.hex()}, others to {self._cluster_uuid.hex()}"
                 )
         elif identity.backs not in ("", name):
             self._gave_up.add(identity.disk_id)
         elif identity.backs and identity.disk_id in self._gave_up:
-            raise Violation(
-                "one cluster", f"{name} wants to form a cluster, but has backed another candidate"
-            )
+            raise Violation("one cluster", f"{name} wants to form a cluster, but has backed another candidate")
 
     def new_disk(self, name: str) -> None:
         """Note that a name passes to an empty disk. A deposed leader may still count on the old one."""
@@ -287,13 +276,9 @@ class Invariants:
         known, found = disk.hard_state, group.hard_state
         attempted = attempt.hard_state if attempt is not None else None
         if found not in (known, attempted):
-            raise Violation(
-                "term order", f"{name} wrote {known} (or {attempted}), but restarted with {found}"
-            )
+            raise Violation("term order", f"{name} wrote {known} (or {attempted}), but restarted with {found}")
         if base < disk.base and base + 1 < (group.entries[0].index if group.entries else disk.base + 1):
-            raise Violation(
-                "recovered log", f"{name} had a snapshot at {disk.base}, but restarted with one at {base}"
-            )
+            raise Violation("recovered log", f"{name} had a snapshot at {disk.base}, but restarted with one at {base}")
         terms = {entry.index: entry.term for entry in group.entries}
         replaced_from = disk.last + 1
         others: dict[int, int] = {}
@@ -307,13 +292,13 @@ class Invariants:
             if base < index < replaced_from and terms.get(index) != term:
                 raise Violation(
                     "recovered log",
-                    f"entry {index} of term {term} was durable on {name}, but it restarted with term {terms.get(index)}",
+                    f"entry {index} of term {term} was durable on {name}, "
+                    f"but it restarted with term {terms.get(index)}",
                 )
         for index, term in terms.items():
             if index > base and disk.terms.get(index) != term and others.get(index) != term:
                 raise Violation(
-                    "recovered log",
-                    f"{name} restarted with entry {index} of term {term}, which was never written",
+                    "recovered log", f"{name} restarted with entry {index} of term {term}, which was never written"
                 )
         if attempt is not None:
             is_kept = any(terms.get(index) == term for index, term in others.items()) or found == attempted
@@ -345,7 +330,8 @@ class Invariants:
             if entry is None or entry.term != known.term:
                 raise Violation(
                     "commit safety",
-                    f"{process.name} writes from index {first} on, and loses the committed entry {index} of term {known.term}",
+                    f"{process.name} writes from index {first} on, "
+                    f"and loses the committed entry {index} of term {known.term}",
                 )
 
     @staticmethod
@@ -353,8 +339,8 @@ class Invariants:
         """
         Return the term of the leader whose entries replace others, or -1 if the disk already knows a later term.
 
-        A slow disk may write them after a later leader has committed the replaced entries. That leader has not counted this
-        disk: a member acknowledges nothing in a term that is not durable.
+        A slow disk may write them after a later leader has committed the replaced entries. That leader has not counted
+        this disk: a member acknowledges nothing in a term that is not durable.
         """
         for entry in entries:
             replaced = disk.terms.get(entry.index)
@@ -381,9 +367,7 @@ class Invariants:
             life.commands.clear()
             known = self.committed.get(index)
             if known is None or known.term != batch.restored.term:
-                raise Violation(
-                    "commit safety", f"{name} installs a snapshot at {index}, which is not committed"
-                )
+                raise Violation("commit safety", f"{name} installs a snapshot at {index}, which is not committed")
             life.commit = max(life.commit, index)
             life.must_compare = True
 
@@ -396,9 +380,7 @@ class Invariants:
         """Compare a complete snapshot with the state at its index. Commands applied meanwhile must not be in it."""
         known = self._digests.get(index)
         if known is not None and known != digest:
-            raise Violation(
-                "same state", f"the snapshot of {process.name} differs from the state at index {index}"
-            )
+            raise Violation("same state", f"the snapshot of {process.name} differs from the state at index {index}")
 
     def _note_entries(self, name: str, entries: Sequence[Entry]) -> None:
         if not entries:
@@ -418,13 +400,12 @@ class Invariants:
             elif before >= 0 and found[0] != before:
                 raise Violation(
                     "log matching",
-                    f"{name} has entry {index} of term {term} after an entry of term {before}, others after term {found[0]}",
+                    f"{name} has entry {index} of term {term} after an entry of term {before}, "
+                    f"others after term {found[0]}",
                 )
             before = term
             if kind == EntryKind.CONFIGURATION:
-                self._configurations.written(
-                    Entry(term, index, kind, data), terms, lambda n: self._disks[n].last
-                )
+                self._configurations.written(Entry(term, index, kind, data), terms, lambda n: self._disks[n].last)
 
     # -- messages ----------------------------------------------------------------------------------------------------
 
@@ -440,9 +421,7 @@ class Invariants:
         if leader != name:
             raise Violation("election safety", f"{name} and {leader} both lead term {message.term}")
         if self._disks[name].hard_state != (message.term, name):
-            raise Violation(
-                "durable promise", f"{name} leads term {message.term}, but its own vote is not on disk"
-            )
+            raise Violation("durable promise", f"{name} leads term {message.term}, but its own vote is not on disk")
 
     def _check_append_reply(self, name: str, _receiver: str, message: AppendReply) -> None:
         if not message.is_success:
@@ -456,8 +435,7 @@ class Invariants:
             )
         if disk.hard_state.term < message.term:
             raise Violation(
-                "durable promise",
-                f"{name} replies in term {message.term}, but its disk has {disk.hard_state}",
+                "durable promise", f"{name} replies in term {message.term}, but its disk has {disk.hard_state}"
             )
 
     def _check_vote_request(self, name: str, _receiver: str, message: RequestVote) -> None:
@@ -477,10 +455,7 @@ class Invariants:
             )
         known = self._disks[name].hard_state
         if known.term < term or (known.term == term and known.vote != candidate):
-            raise Violation(
-                "durable promise",
-                f"{name} votes for {candidate} in term {term}, but its disk has {known}",
-            )
+            raise Violation("durable promise", f"{name} votes for {candidate} in term {term}, but its disk has {known}")
 
     # -- memory ------------------------------------------------------------------------------------------------------
 
@@ -531,7 +506,8 @@ class Invariants:
                 if held is None or (held != expected and expected >= 0):  # below 0: compacted
                     raise Violation(
                         "match index",
-                        f"{name} believes that {peer} has entry {match} of term {expected}, but its disk has term {held}",
+                        f"{name} believes that {peer} has entry {match} of term {expected}, "
+                        f"but its disk has term {held}",
                     )
         elif life.was_leader:
             life.was_leader = False
@@ -554,8 +530,8 @@ class Invariants:
         if raft._as_leader._is_lease_valid(process.turn_clock_ms):
             raise Violation(
                 "current read",
-                f"{process.name} in term {raft.term} still reads by its lease, and term {latest.seen_term} has committed "
-                f"entry {self.committed_max}",
+                f"{process.name} in term {raft.term} still reads by its lease, and term {latest.seen_term} has "
+                f"committed entry {self.committed_max}",
             )
 
     def _elected(self, process: Observed) -> None:
@@ -613,7 +589,8 @@ class Invariants:
             if known.term != entry.term or known.data != entry.data:
                 raise Violation(
                     "commit safety",
-                    f"{name} commits entry {index} of term {entry.term}, but another member committed one of term {known.term}",
+                    f"{name} commits entry {index} of term {entry.term}, "
+                    f"but another member committed one of term {known.term}",
                 )
             return False
         self._check_quorum(name, index, entry.term)
@@ -625,8 +602,7 @@ class Invariants:
         holders = [member for member, disk in self._disks.items() if disk.holds(index, term)]
         if not self._configurations.is_quorum(holders, index, self._disks[name].terms):
             raise Violation(
-                "commit quorum",
-                f"{name} commits entry {index} of term {term}, but only these disks have it: {holders}",
+                "commit quorum", f"{name} commits entry {index} of term {term}, but only these disks have it: {holders}"
             )
 
     # -- the state machine -------------------------------------------------------------------------------------------
@@ -671,19 +647,14 @@ class Invariants:
         index, digest = machine.applied_index, machine.digest()
         if self._digests.setdefault(index, digest) != digest:
             raise Violation(
-                "same state",
-                f"the state of {process.name} at index {index} differs from that of another member",
+                "same state", f"the state of {process.name} at index {index} differs from that of another member"
             )
 
     def _applied_to(self, name: str, life: _Life, applied: int) -> None:
         if applied < life.applied:
-            raise Violation(
-                "applied order", f"the state of {name} goes back from entry {life.applied} to {applied}"
-            )
+            raise Violation("applied order", f"the state of {name} goes back from entry {life.applied} to {applied}")
         if applied > life.commit:
-            raise Violation(
-                "applied order", f"{name} applied entry {applied}, but committed only {life.commit}"
-            )
+            raise Violation("applied order", f"{name} applied entry {applied}, but committed only {life.commit}")
         committed = self.committed
         due = [
             index
@@ -742,9 +713,7 @@ class Invariants:
             "open files": max(0, process.fs.open_files - FILES_OPEN_MAX),
         }
         if any(left.values()):
-            raise Violation(
-                "left behind", f"{process.name} still has { ({k: v for k, v in left.items() if v}) }"
-            )
+            raise Violation("left behind", f"{process.name} still has { ({k: v for k, v in left.items() if v}) }")
 
     @staticmethod
     def events(process: Observed, *, is_any_disk_spoiled: bool) -> None:
@@ -753,9 +722,7 @@ class Invariants:
             return
         for event in process.events:
             # A read that fails counts as damage, too.
-            if event.name in ALARMS or (
-                event.name == "events.damaged" and "Input/output" not in event.message
-            ):
+            if event.name in ALARMS or (event.name == "events.damaged" and "Input/output" not in event.message):
                 raise Violation("false alarm", f"{process.name} reports without a cause: {event.message}")
 
 
@@ -768,8 +735,8 @@ class WatchedCore(RawNode):
     """
     A Raft core that records for each read the highest committed index at its start.
 
-    This check is exact. Once a later leader has committed an entry, no quorum confirms reads of this term. And a leader knows
-    all entries that were committed in its own term or earlier.
+    This check is exact. Once a later leader has committed an entry, no quorum confirms reads of this term. And a leader
+    knows all entries that were committed in its own term or earlier.
     """
 
     def __init__(self, invariants: Invariants, *arguments: Any, **settings: Any) -> None:
@@ -789,8 +756,8 @@ class WatchedCore(RawNode):
             if index < asked.floor:
                 raise Violation(
                     "current read",
-                    f"{self.node_id} in term {self.term} answers a read from entry {index}, but {asked.floor} was committed "
-                    "before the read",
+                    f"{self.node_id} in term {self.term} answers a read from entry {index}, but {asked.floor} was "
+                    "committed before the read",
                 )
         ready.reads = [(asked.context, index) for asked, index in reads]
         ready.failed_reads = [cast(_Asked, asked).context for asked in ready.failed_reads]
@@ -803,9 +770,7 @@ class Impostor(Invariants):
     def __init__(self) -> None:
         super().__init__((), Marks())
 
-    def started(
-        self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False
-    ) -> None:
+    def started(self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False) -> None:
         """Do nothing: the member may start, and learns from the others that its disk is wrong."""
 
     def identified(self, process: Observed, identity: DiskIdentity) -> None:
@@ -830,9 +795,7 @@ def _check_timer(process: Observed, part: Any) -> None:
     """A part that computes its deadline from its state must not have changed that state without setting its timer."""
     at = part.timer.at
     if at > part.deadline and at > process.clock():
-        raise Violation(
-            "lost wake-up", f"{process.name}: {type(part).__name__} is due at {part.deadline}, not {at}"
-        )
+        raise Violation("lost wake-up", f"{process.name}: {type(part).__name__} is due at {part.deadline}, not {at}")
 
 
 _PROMISES: Final[dict[type, Any]] = {

@@ -1,7 +1,8 @@
 """Check in the world's true time that no session of a running process expires before its TTL.
 
-It relies on neither a client's nor a leader's count: it reads keep-alives and their replies on the wire. So a process that is
-paused, cut off or disconnected keeps its session for the whole TTL. Only a process that has ended may lose it earlier.
+It relies on neither a client's nor a leader's count: it reads keep-alives and their replies on the wire. So a process
+that is paused, cut off or disconnected keeps its session for the whole TTL. Only a process that has ended may lose it
+earlier.
 """
 
 from __future__ import annotations

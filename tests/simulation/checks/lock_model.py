@@ -34,9 +34,7 @@ class LockModel:
         self.claims.append(claim)
 
     def find(self, session: int, sequence: int) -> Claim | None:
-        return next(
-            (each for each in self.claims if (each.session, each.sequence) == (session, sequence)), None
-        )
+        return next((each for each in self.claims if (each.session, each.sequence) == (session, sequence)), None)
 
     def holders(self, name: bytes) -> list[Claim]:
         return [each for each in self.claims if each.token and name in each.names]

@@ -1,7 +1,7 @@
 """Situations that a campaign must reach. A campaign that misses one of them proves less than it seems to.
 
-Each mark stands for a situation in which a known bug occurred. The simulator calls `hit` when it happens. At the end of a
-campaign, `missing` returns the situations that never happened.
+Each mark stands for a situation in which a known bug occurred. The simulator calls `hit` when it happens. At the end of
+a campaign, `missing` returns the situations that never happened.
 """
 
 from __future__ import annotations
@@ -62,10 +62,7 @@ SOMETIMES: dict[str, str] = {
     "lock_handed_over": "a lock passed from a dead or released holder to a waiter",
     "lock_delay_ended": "the delay after the death of a holder was over",
     "lock_holder_died": "a session ended while it held a lock",
-    **{
-        f"minority_{kind}": f"applications went on despite the fault {kind} of a minority"
-        for kind in MINORITY_KINDS
-    },
+    **{f"minority_{kind}": f"applications went on despite the fault {kind} of a minority" for kind in MINORITY_KINDS},
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"
         for number, command in COMMANDS.items()

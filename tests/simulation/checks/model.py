@@ -113,7 +113,8 @@ class LogModel:
                 if len(results) != 3:
                     raise Violation(
                         "exactly once",
-                        f"entry {entry.index}: command {sequence} of session {session} got the reply to another one: {results}",
+                        f"entry {entry.index}: command {sequence} of session {session} got the reply to another one: "
+                        f"{results}",
                     )
                 is_granted, token, _ = results
                 names = [args[1]] if opcode == Locks.acquire.number else args[1]
@@ -188,10 +189,7 @@ class LogModel:
         return False
 
     def _grant(self, index: int, lock: bytes, session: int, sequence: int, token: int) -> None:
-        claim, what = (
-            self.locks.find(session, sequence),
-            f"entry {index} grants {lock!r} to session {session}",
-        )
+        claim, what = (self.locks.find(session, sequence), f"entry {index} grants {lock!r} to session {session}")
         if session not in self._sessions:
             raise Violation("one holder", f"{what}, which has ended")
         if claim is None or claim.token:
@@ -199,9 +197,7 @@ class LogModel:
         if obstacles := self.locks.obstacles(claim):
             raise Violation("one holder", f"{what}, but {obstacles[0]} holds it or came first")
         if token <= self._token:
-            raise Violation(
-                "fencing token", f"entry {index} grants {lock!r} with token {token}, after {self._token}"
-            )
+            raise Violation("fencing token", f"entry {index} grants {lock!r} with token {token}, after {self._token}")
         claim.token = token
         self._token = token
 
@@ -233,9 +229,7 @@ class LogModel:
             found = commands.decode_reply(machine.query(Locks.info.encode(lock)))[0]
             held = next(iter(self.locks.holders(lock)), None)
             if (None if found is None else found[2]) != (None if held is None else held.token):
-                raise Violation(
-                    "one holder", f"after a decision {lock!r} is held by {found}, expected {held}"
-                )
+                raise Violation("one holder", f"after a decision {lock!r} is held by {found}, expected {held}")
 
 
 class _Lease:
@@ -260,9 +254,7 @@ class _Windows:
         self._limits = limits
         self.elapsed_ms = self.date_offset_ms = 0
         self.set_back_ms = 0  # all corrections of the date backwards
-        self._layouts: dict[
-            bytes, tuple[int, ...]
-        ] = {}  # time, sequence, worker bits; unit, epoch in ms; order
+        self._layouts: dict[bytes, tuple[int, ...]] = {}  # time, sequence, worker bits; unit, epoch in ms; order
         self._leases: dict[bytes, dict[int, _Lease]] = {}
         self._number = 0
         self._floor_ms = 0
@@ -298,9 +290,7 @@ class _Windows:
         _, _, _, unit_ms, epoch_ms, _ = self._layouts[name]
         return max(0, (time_ms - epoch_ms + unit_ms - 1) // unit_ms)
 
-    def _check_grant(
-        self, index: int, name: bytes, fields: list[int], window_ms: int, results: list[Any]
-    ) -> None:
+    def _check_grant(self, index: int, name: bytes, fields: list[int], window_ms: int, results: list[Any]) -> None:
         worker, number, begin, until, now_unit, epoch_ms = results
         layout = self._layouts.setdefault(name, (*fields[:4], epoch_ms, fields[5]))
         leases = self._leases.setdefault(name, {})
@@ -324,7 +314,8 @@ class _Windows:
         if wrong:
             raise Violation(
                 "id window",
-                f"entry {index} grants worker {worker} of {name!r} from {begin} to {until} as lease {number}, which {wrong}",
+                f"entry {index} grants worker {worker} of {name!r} from {begin} to {until} as lease {number}, "
+                f"which {wrong}",
             )
         self._number = number
         leases[worker] = _Lease(number, begin, until, begin - now)
@@ -340,9 +331,7 @@ class _Windows:
                 f"{sorted(free)} are free at {now}",
             )
 
-    def _check_holder_request(
-        self, index: int, args: list[Any], error: CoordError | None, results: list[Any]
-    ) -> None:
+    def _check_holder_request(self, index: int, args: list[Any], error: CoordError | None, results: list[Any]) -> None:
         opcode, name, worker, number, wanted, *id_unit = args
         request = f"entry {index} ({commands.COMMANDS[opcode].name}) of lease {number} of worker {worker} of {name!r}"
         lease = self._leases.get(name, {}).get(worker)
@@ -379,9 +368,7 @@ class _Windows:
                 lease.until = max(lease.begin, min(lease.until, wanted))
                 lease.is_returned = True
             if until != lease.until:
-                raise Violation(
-                    "id window", f"{request} ends it at {until}, but ids were used until {lease.until}"
-                )
+                raise Violation("id window", f"{request} ends it at {until}, but ids were used until {lease.until}")
 
     def check(self, member: str, machine: Machine) -> None:
         """Compare a member's tables with the model: the same windows, and the same workers in use."""
@@ -392,5 +379,6 @@ class _Windows:
             if (used, leased) != (len(leases), taken):
                 raise Violation(
                     "id window",
-                    f"{member} counts {leased} of {used} workers of {name!r} as leased; the log has {taken} of {len(leases)}",
+                    f"{member} counts {leased} of {used} workers of {name!r} as leased; "
+                    f"the log has {taken} of {len(leases)}",
                 )

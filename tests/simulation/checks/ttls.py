@@ -4,9 +4,9 @@ Check in the world's true time that a key with a ttl ends neither early nor late
 Early: the key is gone before its ttl has passed since the write *began*.
 
 Late: the key is still there, although the cluster has worked for longer than its ttl, the drift and `LATE_MS_MAX`. The
-cluster *works* while one leader applies entries within `PROMPT_MS` of proposing them. All other time counts as time without
-a quorum. A stretch of work counts less `STRETCH_LOSS_MS`: only what lies between its first and last command is certain to
-be in the log, and so to survive whatever follows.
+cluster *works* while one leader applies entries within `PROMPT_MS` of proposing them. All other time counts as time
+without a quorum. A stretch of work counts less `STRETCH_LOSS_MS`: only what lies between its first and last command is
+certain to be in the log, and so to survive whatever follows.
 """
 
 from __future__ import annotations
@@ -65,9 +65,7 @@ class Ttls:
     def check(self) -> None:
         world = self._world
         self._count_work()
-        newest = max(
-            (member.machine for member in world.up_members), key=lambda m: m.applied_index, default=None
-        )
+        newest = max((member.machine for member in world.up_members), key=lambda m: m.applied_index, default=None)
         if newest is None or newest.applied_index < self._index:
             return
         self._index, maps = newest.applied_index, newest.kind(Maps)
@@ -80,18 +78,14 @@ class Ttls:
                         raise Violation("ttl", f"{key} has ended after {lasted_ms} of {each.ttl_ms} ms")
             elif each.seen_ms is None:
                 each.seen_ms = self._worked_ms + self._stretch_ms
-            elif self._stretch_ms >= STRETCH_MS_MIN and worked_ms - each.seen_ms > self._longest_ms(
-                each.ttl_ms
-            ):
+            elif self._stretch_ms >= STRETCH_MS_MIN and worked_ms - each.seen_ms > self._longest_ms(each.ttl_ms):
                 raise Violation("ttl", f"{key} is there after {worked_ms - each.seen_ms} of {each.ttl_ms} ms")
 
     def _longest_ms(self, ttl_ms: int) -> int:
         """The writer adds its drift bound, and the leader's clock may be slow."""
         world = self._world
         drift_percent = max(timing.drift_percent for timing in (world.timing, *world.timings))
-        return (
-            ttl_ms * (100 + drift_percent) * 10 // (1000 - world.clock.rate_error_permille_max) + LATE_MS_MAX
-        )
+        return ttl_ms * (100 + drift_percent) * 10 // (1000 - world.clock.rate_error_permille_max) + LATE_MS_MAX
 
     def _count_work(self) -> None:
         now = self._world.now

@@ -1,7 +1,7 @@
 """Scenarios: short texts that drive a cluster of production nodes message by message.
 
-`script` parses them, `play` runs their commands, `claims` has their assertions, `stage` the processes, `wires` the network.
-README.md describes the language.
+`script` parses them, `play` runs their commands, `claims` has their assertions, `stage` the processes, `wires` the
+network. README.md describes the language.
 """
 
 from __future__ import annotations

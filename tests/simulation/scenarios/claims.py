@@ -60,10 +60,7 @@ def entries_text(entries: Any) -> str:
         else:
             runs.append([entry.index, entry.index, entry.term])
     return (
-        " ".join(
-            f"{a}@{t}" if a == b else f"{a}@{t} {b}@{t}" if b == a + 1 else f"{a}..{b}@{t}"
-            for a, b, t in runs
-        )
+        " ".join(f"{a}@{t}" if a == b else f"{a}@{t} {b}@{t}" if b == a + 1 else f"{a}..{b}@{t}" for a, b, t in runs)
         or "empty"
     )
 
@@ -108,9 +105,7 @@ class Claims:
             raise ScenarioError(f"no such process: {name}")
         return process
 
-    def select(
-        self, words: Sequence[str], options: dict[str, str], *, may_be_empty: bool = False
-    ) -> list[Envelope]:
+    def select(self, words: Sequence[str], options: dict[str, str], *, may_be_empty: bool = False) -> list[Envelope]:
         """Return the messages in transit that match FROM TO [KIND] [N|last] [term=N], oldest first."""
         words = list(words)
         if words == ["all"]:
@@ -225,9 +220,7 @@ class Claims:
         seen = [] if group is None else group.entries
         expected = [] if words == ("empty",) else _expand(list(words))
         if expected != [f"{entry.index}@{entry.term}" for entry in seen]:
-            raise ScenarioError(
-                f"log on the disk of {name}: expected {' '.join(words)}, seen {entries_text(seen)}"
-            )
+            raise ScenarioError(f"log on the disk of {name}: expected {' '.join(words)}, seen {entries_text(seen)}")
 
     def claim_match(self, leader: str, follower: str, *number: str) -> None:
         view = self._raft(leader).progress[follower]
@@ -269,8 +262,8 @@ class Claims:
         found = self.select(selection, options, may_be_empty=True)
         if not _COMPARISONS[sign](len(found), int(number)):
             raise ScenarioError(
-                f"in transit from {' to '.join(selection[:2])}: expected {sign} {number} {' '.join(selection[2:])}, seen "
-                f"{[str(envelope) for envelope in found]}"
+                f"in transit from {' to '.join(selection[:2])}: expected {sign} {number} {' '.join(selection[2:])}, "
+                f"seen {[str(envelope) for envelope in found]}"
             )
 
     def claim_says(self, sender: str, receiver: str, kind: str, *words: str, **options: str) -> None:
@@ -309,9 +302,7 @@ class Claims:
     def claim_said(self, name: str, *words: str) -> None:
         error = self.expected_errors.get(name)
         if error is None or " ".join(words) not in str(error):
-            raise ScenarioError(
-                f"error that stopped {name}: expected {' '.join(words)!r} in it, seen {error}"
-            )
+            raise ScenarioError(f"error that stopped {name}: expected {' '.join(words)!r} in it, seen {error}")
 
     def claim_up(self, name: str) -> None:
         process = self.stage.processes.get(name)
@@ -322,19 +313,13 @@ class Claims:
         self._equal(f"whether {name} is running", False, process is not None and process.is_up)
 
     def claim_formed(self, name: str, is_formed: str = "yes") -> None:
-        self._equal(
-            f"whether {name} has formed a cluster",
-            is_formed == "yes",
-            self.member(name).kernel.is_formed,
-        )
+        self._equal(f"whether {name} has formed a cluster", is_formed == "yes", self.member(name).kernel.is_formed)
 
     def claim_problem(self, name: str, peer: str, *words: str) -> None:
         process = self.actor(name)
         problem = process._kernel.peers.known[peer].problem or process._links.problems.get(peer, "")
         if " ".join(words) not in problem:
-            raise ScenarioError(
-                f"problem of {peer} on {name}: expected {' '.join(words)!r} in it, seen {problem!r}"
-            )
+            raise ScenarioError(f"problem of {peer} on {name}: expected {' '.join(words)!r} in it, seen {problem!r}")
 
     def claim_trusts(self, name: str, peer: str, is_trusted: str = "yes") -> None:
         seen = self.member(name).kernel.peers.known[peer].is_trusted

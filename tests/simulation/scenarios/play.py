@@ -129,13 +129,9 @@ class Play(Claims):
             numbers = (str(raft.commit_index), str(process.machine.applied_index))
             rows.append((name, role, str(raft.term), raft.vote or "-", raft.leader or "-", *numbers, text))
         widths = [max(len(row[column]) for row in rows) for column in range(8)]
-        lines = [
-            "  " + "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-            for row in rows
-        ]
+        lines = ["  " + "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in rows]
         lines += [
-            f"  {name} stopped: {error}"
-            for name, error in {**self.expected_errors, **stage.unexpected_errors}.items()
+            f"  {name} stopped: {error}" for name, error in {**self.expected_errors, **stage.unexpected_errors}.items()
         ]
         lines += [f"  cut: {one} -> {other}" for one, other in sorted(stage.cut_pairs)]
         lines += [f"  in transit: {envelope}" for envelope in stage.in_transit[:20]]
@@ -473,11 +469,7 @@ class Play(Claims):
                 if stage.can_pass(x)
                 and (
                     (x.sender == name and x.receiver in voters and x.kind in ("prevote", "vote"))
-                    or (
-                        x.receiver == name
-                        and x.sender in voters
-                        and x.kind in ("prevote-reply", "vote-reply")
-                    )
+                    or (x.receiver == name and x.sender in voters and x.kind in ("prevote-reply", "vote-reply"))
                 )
             ]
             if not envelopes:
@@ -525,9 +517,7 @@ class Play(Claims):
         for _ in range(int(options.get("count", 1))):
             self._serial += 1
             # The disk of an unknown member: the machine refuses it, and each entry is different.
-            body = MemberRegistry.record_disk.encode(
-                f"none-{self._serial}", bytes(int(options.get("size", 16)))
-            )
+            body = MemberRegistry.record_disk.encode(f"none-{self._serial}", bytes(int(options.get("size", 16))))
             entry = raft.propose(commands.pack_entry(leader.machine.elapsed_ms, 0, 0, 0, body))
         if name:
             self.operations[name] = (entry.term, entry.index)
@@ -570,9 +560,7 @@ class Play(Claims):
         node, key, old, new = words
         values = [ABSENT if value == "none" else value for value in (old, new)]
         self._begin(
-            self._up(node),
-            self._map(node, options)._compare_and_set_gen(key, values[0], values[1], None),
-            name,
+            self._up(node), self._map(node, options)._compare_and_set_gen(key, values[0], values[1], None), name
         )
 
     def do_delete(self, words: list[str], options: dict[str, str], name: str) -> None:
@@ -581,11 +569,7 @@ class Play(Claims):
     def do_read(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`read n1 key [sequential] [as r1]`."""
         node, key, *rest = words
-        place = (
-            _SequentialBase(self._up(node).client, "m")
-            if rest == ["sequential"]
-            else self._map(node, options)
-        )
+        place = _SequentialBase(self._up(node).client, "m") if rest == ["sequential"] else self._map(node, options)
         self._begin(self._up(node), place._get_gen(key, None), name)
 
     def do_cancel(self, words: list[str], options: dict[str, str]) -> None:
@@ -647,10 +631,7 @@ class Play(Claims):
 
         before = count()
         group.tuning = log.tuning = replace(
-            usual,
-            snapshot_entries=0,
-            snapshot_log_size_bytes=0,
-            entries_retained=int(options.get("retain", 0)),
+            usual, snapshot_entries=0, snapshot_log_size_bytes=0, entries_retained=int(options.get("retain", 0))
         )
         group._housekeeping_timer.set(0)
         while process.is_up and count() == before:
@@ -711,6 +692,4 @@ class Play(Claims):
         )
 
 
-_NAMED: Final = {
-    *("append", "put", "insert", "swap-value", "delete", "read", "acquire", "release", "keep", "copy"),
-}
+_NAMED: Final = {*("append", "put", "insert", "swap-value", "delete", "read", "acquire", "release", "keep", "copy")}

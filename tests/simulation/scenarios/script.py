@@ -72,13 +72,9 @@ def parse(name: str, text: str) -> Scenario:
     if not (bug and dash and title and head.get("why")):
         raise ScenarioError(f"{name}.txt:1: the first lines must be `bug: SOURCE - TITLE` and `why: TEXT`")
     if not commands or commands[0].name != "nodes":
-        raise ScenarioError(
-            f"{name}.txt:{commands[0].line if commands else 1}: the first command must be `nodes`"
-        )
+        raise ScenarioError(f"{name}.txt:{commands[0].line if commands else 1}: the first command must be `nodes`")
     if commands[-1].name != "settle" or any(command.name == "settle" for command in commands[:-1]):
-        raise ScenarioError(
-            f"{name}.txt:{commands[-1].line}: the last command must be `settle`, and the only one"
-        )
+        raise ScenarioError(f"{name}.txt:{commands[-1].line}: the last command must be `settle`, and the only one")
     if not any(command.name == "assert" for command in commands):
         raise ScenarioError(f"{name}.txt:{commands[-1].line}: there is no `assert`")
     return Scenario(name, bug, title, head["why"], tuple(commands))

@@ -3,8 +3,9 @@
 Each process has its own disk, and its own clock, which only `advance` moves. Election timeouts are fixed, so nothing
 depends on chance. After every turn of a process, the invariants of the random simulations are checked.
 
-Each member has a client beside it, for the operations "on" this member. It has the member's name, clock and faults. It is
-connected to this member alone, and their messages arrive at once. So the scenario decides what this client can learn.
+Each member has a client beside it, for the operations "on" this member. It has the member's name, clock and faults. It
+is connected to this member alone, and their messages arrive at once. So the scenario decides what this client can
+learn.
 """
 
 from __future__ import annotations
@@ -30,14 +31,7 @@ from coordlib.wire.keys import ClusterKeys, generate_secret
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
 from tests.simulation.checks.model import Observed
-from tests.simulation.scenarios.wires import (
-    AUTOMATIC,
-    Envelope,
-    MessageList,
-    PlainLinks,
-    StageLinks,
-    StageTransport,
-)
+from tests.simulation.scenarios.wires import AUTOMATIC, Envelope, MessageList, PlainLinks, StageLinks, StageTransport
 
 __all__ = ["Actor", "Stage", "StageClient", "StageDisk", "StageMember"]
 
@@ -46,18 +40,9 @@ ROUNDS_MAX: Final = 400
 STEP_MS_MAX: Final = 10
 ELECTION_TIMEOUTS_MS: Final = (320, 360, 400, 440, 480, 520, 560)
 _WALL_MS: Final = 1_700_000_000_000
-_OPERATIONS: Final = {
-    "write": "pwrite",
-    "fsync": "datasync",
-    "directory-sync": "sync_directory",
-}
+_OPERATIONS: Final = {"write": "pwrite", "fsync": "datasync", "directory-sync": "sync_directory"}
 """The operations of a disk that have another name in scenarios."""
-FORBIDDEN_COUNTERS: Final = (
-    "conflicts_with_committed",
-    "two_leaders",
-    "malformed",
-    "acknowledged_entries_lost",
-)
+FORBIDDEN_COUNTERS: Final = ("conflicts_with_committed", "two_leaders", "malformed", "acknowledged_entries_lost")
 """Counters of the Raft core that only a defect or a loss of data on disk can raise."""
 
 
@@ -240,9 +225,7 @@ class StageMember(_StageProcess, MemberProcess):
 class StageClient(_StageProcess, ClientProcess):
     """A client without a vote."""
 
-    def __init__(
-        self, stage: Stage, name: str, endpoints: Sequence[str], *, has_session: bool = True
-    ) -> None:
+    def __init__(self, stage: Stage, name: str, endpoints: Sequence[str], *, has_session: bool = True) -> None:
         self._begin(stage, name)
         self._kernel = ClientKernel(
             name=name,

@@ -1,4 +1,6 @@
-"""Run every scenario file of this directory, and test the runner itself: it must report errors and broken invariants."""
+"""
+Run every scenario file of this directory, and test the runner itself: it must report errors and broken invariants.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +30,7 @@ def _play(body: str) -> str:
 def test_a_failed_assertion_shows_line_values_and_state() -> None:
     """The message has the expected and the actual value, the members and the messages in transit."""
     message = _play("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 2\nsettle")
-    assert message.startswith(
-        "trial.txt:5: assert committed n1 2\n  commit index of n1: expected = 2, seen 1\n"
-    )
+    assert message.startswith("trial.txt:5: assert committed n1 2\n  commit index of n1: expected = 2, seen 1\n")
     assert "n1    leader    1     n1    n1       1       1        1@1 2@1" in message
     assert "in transit: n1 -> n3  append term=1 prev=1@1 commit=1 [2@1]" in message
 
@@ -68,7 +68,9 @@ def test_a_command_without_effect_is_an_error(line: str, words: str) -> None:
 
 def test_a_member_that_stops_unexpectedly_is_an_error() -> None:
     """The next command must assert the error that stopped it."""
-    body = "nodes n1 n2 n3 leader=n1\nfail n2 fsync\nappend n1\ndeliver n1 n2 append\nrun 10ms\nassert leader n1\nsettle"
+    body = (
+        "nodes n1 n2 n3 leader=n1\nfail n2 fsync\nappend n1\ndeliver n1 n2 append\nrun 10ms\nassert leader n1\nsettle"
+    )
     assert "n2 stopped unexpectedly (storage-failed)" in _play(body)
 
 

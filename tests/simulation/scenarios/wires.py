@@ -129,9 +129,7 @@ def describe(message: Any) -> str:
 class Envelope:
     """A frame in transit, with its sender, receiver and message."""
 
-    def __init__(
-        self, sender: str, to: StageTransport, kind: str, message: Any, event: FrameReceived
-    ) -> None:
+    def __init__(self, sender: str, to: StageTransport, kind: str, message: Any, event: FrameReceived) -> None:
         self.sender = sender
         self.receiver = to.process.name
         self.to = to  # belongs to one run of a process; a later run never gets it

@@ -7,13 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from coordlib.errors import (
-    ClusterClosed,
-    InvariantViolation,
-    NotStarted,
-    StartError,
-    StorageCorrupt,
-)
+from coordlib.errors import ClusterClosed, InvariantViolation, NotStarted, StartError, StorageCorrupt
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from coordlib.storage.base import LogCut, LogStorage, Persist, RecoveredGroup
 
@@ -85,12 +79,12 @@ class StorageSuite(ABC):
         assert recovered.is_new
         assert recovered.groups == {}
         identity = recovered.identity
-        assert (
-            identity.node_id,
-            identity.cluster_name,
-            identity.cluster_uuid,
-            identity.disks,
-        ) == ("a", "shop", b"", ())
+        assert (identity.node_id, identity.cluster_name, identity.cluster_uuid, identity.disks) == (
+            "a",
+            "shop",
+            b"",
+            (),
+        )
         assert len(identity.disk_id) == 16
 
     def test_identity_is_kept_and_can_be_given_a_cluster(self) -> None:
@@ -98,13 +92,7 @@ class StorageSuite(ABC):
         formed = identity._replace(cluster_uuid=b"u" * 16, disks=(("a", identity.disk_id), ("b", b"")))
         backing = identity._replace(backs="b")
         recording = formed._replace(recorded=(("b", b"d" * 16),))
-        for written in (
-            backing,
-            formed,
-            formed._replace(cut=CUT),
-            recording,
-            recording._replace(cut=CUT),
-        ):
+        for written in (backing, formed, formed._replace(cut=CUT), recording, recording._replace(cut=CUT)):
             self.storage.set_identity(written)
             self.storage.close()
             self.storage = self.reopen()
@@ -162,8 +150,7 @@ class StorageSuite(ABC):
     def test_groups_are_separate(self) -> None:
         self.storage.open()
         self.write(
-            Persist(0, HardState(1, "a"), make_entries(1, 2)),
-            Persist(7, HardState(5, "c"), make_entries(1, 4, 5)),
+            Persist(0, HardState(1, "a"), make_entries(1, 2)), Persist(7, HardState(5, "c"), make_entries(1, 4, 5))
         )
         self.append(make_entries(3, 3), 0)
         groups = self.restart()
@@ -183,10 +170,7 @@ class StorageSuite(ABC):
         self.append(make_entries(2, 2, term=2))
         self.restart()
         self.append(make_entries(3, 3, term=3))
-        assert (
-            make_entries(1, 1) + make_entries(2, 2, term=2) + make_entries(3, 3, term=3)
-            == self.restart()[0].entries
-        )
+        assert make_entries(1, 1) + make_entries(2, 2, term=2) + make_entries(3, 3, term=3) == self.restart()[0].entries
 
     def test_a_gap_is_refused(self) -> None:
         self.storage.open()
@@ -324,7 +308,11 @@ class StorageSuite(ABC):
 
     @pytest.mark.parametrize("last", [0, 5, 10, 15])
     def test_a_durable_snapshot_counts_without_a_restored_record(self, last: int) -> None:
-        """The node crashed between `finish` and the `write` with `restored`. The local log does not reach the snapshot."""
+        """
+        The node crashed between `finish` and the `write` with `restored`.
+
+        The local log does not reach the snapshot.
+        """
         self.storage.open()
         if last:
             self.append(make_entries(1, last))
@@ -352,7 +340,9 @@ class StorageSuite(ABC):
         assert self.restart()[0].cut_from == (0, 0)
 
     def test_entries_after_a_matching_snapshot_are_kept(self) -> None:
-        """Raft §7: the local entry at the snapshot's index has the same term, so the later entries were acknowledged."""
+        """
+        Raft §7: the local entry at the snapshot's index has the same term, so the later entries were acknowledged.
+        """
         self.storage.open()
         self.append(make_entries(1, 12, 3))
         write_snapshot(self.storage, 0, make_meta(10, 3))
@@ -380,11 +370,7 @@ class StorageSuite(ABC):
         assert events.next == 1
         events.append(1, [b"a", b"bb", b"", b"dddd"])
         assert events.next == 5
-        assert [event for position in (2, 3, 4) for event in events.read(position, 1, 0)] == [
-            b"bb",
-            b"",
-            b"dddd",
-        ]
+        assert [event for position in (2, 3, 4) for event in events.read(position, 1, 0)] == [b"bb", b"", b"dddd"]
         events.append(5, [b"e"])
         assert events.read(5, 9, 99) == [b"e"]
 

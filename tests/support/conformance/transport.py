@@ -410,7 +410,9 @@ class TransportSuite(ABC):
     # -- keys --------------------------------------------------------------------------------------
 
     def test_a_peer_with_another_secret_is_refused_with_a_reason(self) -> None:
-        """Check that both sides report the failed handshake, and that a peer with the right secret can still connect."""
+        """
+        Check that both sides report the failed handshake, and that a peer with the right secret can still connect.
+        """
         server, stranger = self.open("ours"), self.open("theirs")
         bound = server.transport.bind(self.endpoint())
         connection = stranger.transport.connect(bound)
@@ -452,9 +454,7 @@ class TransportSuite(ABC):
         ],
         ids="+".join,
     )
-    def test_a_secret_can_be_changed_one_node_after_the_other(
-        self, acceptor: list[str], dialler: list[str]
-    ) -> None:
+    def test_a_secret_can_be_changed_one_node_after_the_other(self, acceptor: list[str], dialler: list[str]) -> None:
         """Check that any two nodes can connect in both directions while the secret is being rotated."""
         server, client = self.open(*acceptor), self.open(*dialler)
         bound = server.transport.bind(self.endpoint())

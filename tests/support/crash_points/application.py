@@ -2,8 +2,8 @@
 
     python -m tests.support.crash_points.application initiator|host
 
-The first line of the input has the settings, as a JSON object. The process prints "open" when it is ready. Each further line
-is a JSON object: for an initiator a transfer, whose outcome it prints; for a host the point at which it will die.
+The first line of the input has the settings, as a JSON object. The process prints "open" when it is ready. Each further
+line is a JSON object: for an initiator a transfer, whose outcome it prints; for a host the point at which it will die.
 
 The points are in `CRASHES`. Library functions are wrapped so that the process kills itself there, as kill -9 does. At a
 point in `PAUSES` an initiator prints "waiting", and goes on after the next line.

@@ -1,8 +1,8 @@
 """The setting of the failure tests: members, databases, a service, and processes that can be killed.
 
-Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must be
-in all of its places or in none. `await_end` waits for that, at most as long as docs/internals/transaction-protocol.md says,
-and then checks all transfers so far.
+Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must
+be in all of its places or in none. `await_end` waits for that, at most as long as
+docs/internals/transaction-protocol.md says, and then checks all transfers so far.
 """
 
 from __future__ import annotations
@@ -220,7 +220,8 @@ class Deployment:
     Args:
         mariadb: The server of the third database. Only transfers that name it use it.
         links: Proxies between the processes and the databases. Without them, connections are direct.
-        program: The module of the members' applications. A member then runs on a thread there, so that it can be patched.
+        program: The module of the members' applications. A member then runs on a thread there, so that it can be
+            patched.
     """
 
     def __init__(
@@ -247,9 +248,7 @@ class Deployment:
         self._host: Process | None = None
         self._ended: dict[str, list[str]] = {}
         patched: dict[str, Any] = {"program": program, "isolation": "thread"} if program else {}
-        self.fleet = RemoteMembers(
-            str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, links=links, **patched
-        )
+        self.fleet = RemoteMembers(str(directory), members=3, session_ttl=SESSION_TTL_SECONDS, links=links, **patched)
         self.cluster = self.client()
         self.resources: dict[str, Any] = {}
 
@@ -322,14 +321,7 @@ class Deployment:
         process = self._idle.pop() if self._idle else self._start("initiator")
         process.ready()
         process.tell(
-            {
-                "number": number,
-                "places": places,
-                "crash": crash,
-                "pause": pause,
-                "does": does,
-                "timeout": timeout,
-            }
+            {"number": number, "places": places, "crash": crash, "pause": pause, "does": does, "timeout": timeout}
         )
         if crash:
             self._idle.append(self._start("initiator"))  # starts while the other one dies

@@ -1,7 +1,7 @@
 """A member of the cluster that dies at a named point of a decision while it leads, or whose clock jumps.
 
-This is `tests.support.remote_members.Requests` with two more requests: `arm` sets the point at which it dies, `jump` moves its wall clock.
-When it dies, it prints the state of its log to standard error.
+This is `tests.support.remote_members.Requests` with two more requests: `arm` sets the point at which it dies, `jump`
+moves its wall clock. When it dies, it prints the state of its log to standard error.
 """
 
 from __future__ import annotations

@@ -4,18 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
-from coordlib.errors import (
-    CallLost,
-    CallTimeout,
-)
+from coordlib.errors import CallLost, CallTimeout
 from coordlib.node.effects import InboundCall
 from coordlib.operations.request import Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import (
-    CallStatus,
-    RequestKind,
-)
+from coordlib.wire.messages import CallStatus, RequestKind
 from tests.support.harnesses.node import start_all
 
 NEVER = 1 << 62

@@ -1,8 +1,8 @@
 """A model of one transaction that tries all combinations of faults.
 
-The production generators run on the production machine. Resources, processes and the network are models. Each event (what
-happens next, whether a reply is lost, how a branch votes) is a choice whose default is "no fault". `explore` runs a
-scenario once for each combination of at most `deviations_max` faults.
+The production generators run on the production machine. Resources, processes and the network are models. Each event
+(what happens next, whether a reply is lost, how a branch votes) is a choice whose default is "no fault". `explore` runs
+a scenario once for each combination of at most `deviations_max` faults.
 """
 
 from __future__ import annotations
@@ -10,29 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from coordlib.errors import (
-    CommitTimeout,
-    CoordError,
-    NoQuorum,
-    TransactionAborted,
-    TransactionOutcomeUnknown,
-)
+from coordlib.errors import CommitTimeout, CoordError, NoQuorum, TransactionAborted, TransactionOutcomeUnknown
 from coordlib.machine import commands
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.operations.request import (
-    Do,
-    Failure,
-    OpGen,
-    Pause,
-    Request,
-    Step,
-    StepResult,
-    Success,
-    Together,
-)
+from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag, resource_tag
@@ -225,9 +209,7 @@ class World:
         self.is_crashed = False
         self.is_overdue = False
         self.counters: dict[str, int] = {}
-        self.context = CommitContext(
-            lambda: self.driver.now_ms, self.left.append, self.forgotten.extend, self.counters
-        )
+        self.context = CommitContext(lambda: self.driver.now_ms, self.left.append, self.forgotten.extend, self.counters)
         self.agent = Agent(self)
         self._agent_op: OpGen[Any] | None = None
         self._agent_at: Step | None = None

@@ -32,7 +32,11 @@ class Clock:
 
 
 def run_in_threads(work: Callable[[], T], *, threads: int = 8) -> list[T]:
-    """Run `work` in several threads at once and return their results. The threads are traced and switch every microsecond."""
+    """
+    Run `work` in several threads at once and return their results.
+
+    The threads are traced and switch every microsecond.
+    """
     results: list[T] = []
     errors: list[BaseException] = []
     together = threading.Barrier(threads)

@@ -10,9 +10,7 @@ from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.node.timers import TimerScheduler
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
-from coordlib.wire.transport import (
-    Lane,
-)
+from coordlib.wire.transport import Lane
 
 KEYS = ClusterKeys.from_secrets((generate_secret(bytes),), "shop")
 OTHER_KEYS = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size),), "shop")

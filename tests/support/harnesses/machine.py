@@ -6,9 +6,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from coordlib.errors import (
-    CoordError,
-)
+from coordlib.errors import CoordError
 from coordlib.machine import Limits, Machine, commands, decode_reply, pack_entry
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied, Effect, EventsAppended
@@ -49,9 +47,7 @@ class Driver:
                 self.events.append(effect.position, effect.events)
         return applied
 
-    def apply(
-        self, session: int, operation: bytes, *, sequence: int | None = None, acknowledged: int = 0
-    ) -> Applied:
+    def apply(self, session: int, operation: bytes, *, sequence: int | None = None, acknowledged: int = 0) -> Applied:
         """Apply an operation of a session, by default as its next request."""
         if sequence is None:
             sequence = self.sequences.get(session, 0) + 1 if session else 0
@@ -70,7 +66,11 @@ class Driver:
         return list(applied.effects)
 
     def refusal(self, session: int, operation: bytes, kind: type[E], match: str | None = None) -> E:
-        """Return the error with which the next request is refused. It must be the same before append and when applied."""
+        """
+        Return the error with which the next request is refused.
+
+        It must be the same before append and when applied.
+        """
         with pytest.raises(kind, match=match) as before_append:
             self.machine.check(session, self.sequences.get(session, 0) + 1 if session else 0, 0, operation)
         with pytest.raises(kind, match=match) as applied:
@@ -135,9 +135,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Sessions.close: Sessions.close.encode(),
     Sessions.expire: Sessions.expire.encode([3, 4]),
     Sessions.checkpoint: Sessions.checkpoint.encode([(3, 500), (4, -1)]),
-    MemberRegistry.request: MemberRegistry.request.encode(
-        [("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]
-    ),
+    MemberRegistry.request: MemberRegistry.request.encode([("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]),
     MemberRegistry.settle: MemberRegistry.settle.encode(["a", "b"], []),
     MemberRegistry.log_time: MemberRegistry.log_time.encode(-5),
     MemberRegistry.record_disk: MemberRegistry.record_disk.encode("a", NONCE),

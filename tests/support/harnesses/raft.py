@@ -7,15 +7,7 @@ from typing import Any
 
 from coordlib.cbor import decode, encode
 from coordlib.raft.config import RaftConfig
-from coordlib.raft.messages import (
-    AppendReply,
-    Configuration,
-    Entry,
-    HardState,
-    RaftMessage,
-    SnapshotMeta,
-    VoteReply,
-)
+from coordlib.raft.messages import AppendReply, Configuration, Entry, HardState, RaftMessage, SnapshotMeta, VoteReply
 from coordlib.raft.rawnode import RawNode
 
 

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from coordlib.cbor import encode
 from coordlib.config.model import Timing, Tuning
-from coordlib.errors import (
-    CoordError,
-)
+from coordlib.errors import CoordError
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.node.client.session import SessionClient
-from coordlib.operations.request import (
-    Request,
-)
+from coordlib.operations.request import Request
 from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
 
 TIMING = Timing(session_ttl_ms=8000)

@@ -220,8 +220,7 @@ class Driver:
             uuid = b"%016d" % rng.randrange(100)
             identity = self.identity._replace(cluster_uuid=uuid)
             self.model.attempt(
-                lambda model: setattr(model, "cluster_uuid", uuid),
-                lambda: self.storage.set_identity(identity),
+                lambda model: setattr(model, "cluster_uuid", uuid), lambda: self.storage.set_identity(identity)
             )
         elif draw < 0.95:
             self.storage.close()
@@ -275,9 +274,7 @@ class Driver:
 def script(driver: Driver) -> None:
     """A short run with every operation: new segments, replaced entries, compaction, a received snapshot, a restart."""
     driver.open()
-    driver.write(
-        [Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])]
-    )
+    driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])])
     driver.write([Persist(0, None, make_entries(4, 5, 1, 200)), Persist(1, None, make_entries(1, 2))])
     driver.write([Persist(0, HardState(2, ""), make_entries(4, 4, 2, 400))])
     driver.snapshot(0, make_meta(3))
@@ -297,7 +294,11 @@ def script(driver: Driver) -> None:
 
 
 def crashed_runs(run: Callable[[Driver], None] = script, seed: int = 0, **options: int) -> Iterator[Driver]:
-    """Stop a run before its first effect on the disk, then before its second one, and so on. The last run is complete."""
+    """
+    Stop a run before its first effect on the disk, then before its second one, and so on.
+
+    The last run is complete.
+    """
     for crash_at in count():
         driver = Driver(SimulatedFileSystem(), Random(seed), **options)
         driver.fs.crash_at = crash_at

@@ -10,9 +10,7 @@ from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.machine import Driver
-from tests.support.harnesses.node import (
-    ask,
-)
+from tests.support.harnesses.node import ask
 
 ORDER = b"order-17"
 
@@ -26,9 +24,7 @@ class Shop(Driver):
         self.sequences[self.session] = 0
         self.events_made = 0
 
-    def make(
-        self, count: int = 1, type: str = "Placed", size: int = 5
-    ) -> list[tuple[bytes, str, bytes, bytes]]:
+    def make(self, count: int = 1, type: str = "Placed", size: int = 5) -> list[tuple[bytes, str, bytes, bytes]]:
         self.events_made += count
         return [
             (b"%016d" % number, type, b"%d" % number + b"x" * size, b"")

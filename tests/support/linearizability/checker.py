@@ -96,10 +96,7 @@ def check(
         model: Model = LockModel(of_key) if kind == "lock" else RegisterModel(of_key)
         relevant = [operation for operation in of_key if is_relevant(operation)]
         found = find_order(
-            model,
-            model.steps(relevant),
-            steps_max=steps_max,
-            is_timed_out=is_timed_out if end is not None else None,
+            model, model.steps(relevant), steps_max=steps_max, is_timed_out=is_timed_out if end is not None else None
         )
         steps += found.steps
         if found.result == "unknown":
@@ -111,9 +108,7 @@ def check(
     return _verdict(explanation, len(by_key), unknown, illegal, count, steps)
 
 
-def _verdict(
-    explanation: str, keys: int, unknown: list[str], illegal: list[str], count: int, steps: int
-) -> Verdict:
+def _verdict(explanation: str, keys: int, unknown: list[str], illegal: list[str], count: int, steps: int) -> Verdict:
     result: Literal["legal", "illegal", "unknown"] = "legal"
     if illegal:
         result = "illegal"
@@ -122,9 +117,7 @@ def _verdict(
     elif len(unknown) * 100 > keys * _UNKNOWN_PERCENT_MAX:
         result = "unknown"
     if unknown:
-        explanation += (
-            f"\n{len(unknown)} of {keys} keys could not be checked within the budget: {_listed(unknown)}."
-        )
+        explanation += f"\n{len(unknown)} of {keys} keys could not be checked within the budget: {_listed(unknown)}."
     return Verdict(result, explanation.strip("\n"), keys, tuple(unknown), tuple(illegal), count, steps)
 
 

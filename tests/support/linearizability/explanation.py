@@ -98,9 +98,7 @@ class _Explanation:
         for row in rows:
             instants.add(self._few[row].call_ns)
             instants.add(self._few[row].return_ns or 0)
-        column = {
-            instant: 2 * place for place, instant in enumerate(sorted(instants - {0} | {self._origin_ns}))
-        }
+        column = {instant: 2 * place for place, instant in enumerate(sorted(instants - {0} | {self._origin_ns}))}
         end = max(column.values()) + 3
         width = len(str(rows.stop))
         lines = ["In time (not to scale):"]
@@ -125,9 +123,7 @@ class _Explanation:
             if place < shown_from:
                 continue
             assumed = "" if self._steps[row].is_required else " (assumed to have happened)"
-            lines.append(
-                f"  {row + 1:>3}  {_text(self._few[row])}{assumed}; then the {thing} {self._describe(state)}"
-            )
+            lines.append(f"  {row + 1:>3}  {_text(self._few[row])}{assumed}; then the {thing} {self._describe(state)}")
         if not self._order:
             lines = [f"No operation can come first, when the {thing} {self._describe(state)}."]
         return lines
@@ -151,9 +147,7 @@ class _Explanation:
                 reason = self._model.why_not(state, step, self._origin_ns)
                 lines.append(f"  {row + 1:>3}  {_text(self._few[row])}: {reason}{self._hint(row, step)}")
             else:
-                lines.append(
-                    f"  {row + 1:>3}  {_text(self._few[row])}: it may have happened, but that does not help"
-                )
+                lines.append(f"  {row + 1:>3}  {_text(self._few[row])}: it may have happened, but that does not help")
         if later:
             numbers = ", ".join(str(row + 1) for row in later[:10]) + (" and more" if later[10:] else "")
             lines.append(f"  {numbers}: called after {first + 1} had returned")

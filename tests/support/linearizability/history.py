@@ -18,12 +18,12 @@ renew       {"token": int}                             {"ok": bool}
 release     {"token": int}                             {"ok": bool}
 ==========  =========================================  ==================================================
 
-`status` "ok" means that the operation returned `output`. "fail" means that it certainly did not happen. Without `return_ns`
-the outcome is unknown: the operation may take effect at any time after its call, or never.
+`status` "ok" means that the operation returned `output`. "fail" means that it certainly did not happen. Without
+`return_ns` the outcome is unknown: the operation may take effect at any time after its call, or never.
 
-A process may write a line without `return_ns` before an operation, and another line after it. The second line completes the
-first one if it is in the same file and has the same client, op, key, input and call_ns. So a killed process leaves all
-operations that it began.
+A process may write a line without `return_ns` before an operation, and another line after it. The second line completes
+the first one if it is in the same file and has the same client, op, key, input and call_ns. So a killed process leaves
+all operations that it began.
 
 All times of a history are from one clock, in nanoseconds. A client runs one operation at a time.
 
@@ -60,8 +60,8 @@ class Operation(NamedTuple):
     """
     One operation of one client.
 
-    `status` is "ok" (it returned `output` at `return_ns`), "fail" (it certainly did not happen) or None (unknown outcome;
-    then `return_ns` and `output` are None).
+    `status` is "ok" (it returned `output` at `return_ns`), "fail" (it certainly did not happen) or None (unknown
+    outcome; then `return_ns` and `output` are None).
     """
 
     client: str

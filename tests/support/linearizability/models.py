@@ -1,28 +1,28 @@
 """The legal behaviour of a register and a lock, as sequential objects.
 
-A model turns the operations of one key into steps. For a state and a step it returns the next state, or tells that the step
-is not legal in this state. It ignores the times of the operations, except for leases.
+A model turns the operations of one key into steps. For a state and a step it returns the next state, or tells that the
+step is not legal in this state. It ignores the times of the operations, except for leases.
 
-**Register.** It holds a value, or none (JSON null). `put` sets the value, `delete` removes it and may return whether there was
-one, `get` returns it. `cas [old, new]` sets `new` if the value is `old`; null stands for "no value" on either side. `append`
-adds an element to a list, or text to a text. Without a value it begins a list, or a text if the key holds text elsewhere in
-the history.
+**Register.** It holds a value, or none (JSON null). `put` sets the value, `delete` removes it and may return whether
+there was one, `get` returns it. `cas [old, new]` sets `new` if the value is `old`; null stands for "no value" on either
+side. `append` adds an element to a list, or text to a text. Without a value it begins a list, or a text if the key
+holds text elsewhere in the history.
 
 **Lock.** It is free, or held with a token. It is not reentrant: a second grant to one owner is a normal grant.
 
-- A grant (an `acquire` that returned ok) has a larger token than every grant before it. The lock was free, or its holder's
-  grant had expired.
-- A grant ends by its `release` or by expiry. Expiry is not an operation. Another grant, or a refused renew or release, shows
-  that it has happened. It may come at any time after the end of the lease.
-- With a lease (`ttl_ns` > 0) a grant expires at least `ttl_ns` after its acquire or its last successful renew took effect. An
-  operation takes effect after its own call, and after the calls of all operations ordered before it. An operation that shows
-  the expiry takes effect after it, so it must return after it.
-- Without a lease (`ttl_ns` null or 0) the grant belongs to a session. The history does not have its end, so the grant may have
-  expired at any time. Then only tokens ensure mutual exclusion: after a grant with a larger token, or after a refusal, the old
-  token is never accepted again.
+- A grant (an `acquire` that returned ok) has a larger token than every grant before it. The lock was free, or its
+  holder's grant had expired.
+- A grant ends by its `release` or by expiry. Expiry is not an operation. Another grant, or a refused renew or release,
+  shows that it has happened. It may come at any time after the end of the lease.
+- With a lease (`ttl_ns` > 0) a grant expires at least `ttl_ns` after its acquire or its last successful renew took
+  effect. An operation takes effect after its own call, and after the calls of all operations ordered before it. An
+  operation that shows the expiry takes effect after it, so it must return after it.
+- Without a lease (`ttl_ns` null or 0) the grant belongs to a session. The history does not have its end, so the grant
+  may have expired at any time. Then only tokens ensure mutual exclusion: after a grant with a larger token, or after a
+  refusal, the old token is never accepted again.
 - `renew` and `release` return ok exactly if they have the token of the current grant.
-- A refused `acquire` needs a lock that is held. There is one exception: an acquire that gives up may hold the lock for a moment
-  between its grant and its withdrawal. So a free lock may refuse while another acquire is refused or fails.
+- A refused `acquire` needs a lock that is held. There is one exception: an acquire that gives up may hold the lock for
+  a moment between its grant and its withdrawal. So a free lock may refuse while another acquire is refused or fails.
 - An `acquire` with an unknown outcome may have got a token that nobody saw, larger than all before it.
 
 Sources: Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects", TOPLAS 1990;
@@ -136,9 +136,7 @@ class RegisterModel:
             Step(
                 operation.op,
                 operation.status is not None,
-                tuple(frozen(value) for value in operation.input)
-                if operation.op == "cas"
-                else frozen(operation.input),
+                tuple(frozen(value) for value in operation.input) if operation.op == "cas" else frozen(operation.input),
                 frozen(operation.output) if operation.op == "get" else operation.output,
                 operation.call_ns,
                 operation.return_ns,
@@ -175,7 +173,9 @@ class RegisterModel:
             return f"it read {as_json(step.output)}, but the register {self.describe(state, origin_ns)}"
         if step.kind == "cas":
             did = "swapped" if step.output else "did not swap"
-            return f"it {did} and expected {as_json(step.argument[0])}, but the register {self.describe(state, origin_ns)}"
+            return (
+                f"it {did} and expected {as_json(step.argument[0])}, but the register {self.describe(state, origin_ns)}"
+            )
         if step.kind == "delete":
             saw = "a value" if step.output else "no value"
             return f"it found {saw}, but the register {self.describe(state, origin_ns)}"
@@ -189,9 +189,9 @@ class LockModel:
     """
     A lock. The state is (holder's token or FREE or UNSEEN, largest token, expiry, lease, now).
 
-    If the largest token was not seen, it is the smallest possible one. `expiry` is the earliest time at which the current
-    grant may expire (0: at any time). `now` is the earliest time at which the last operation may have taken effect. The
-    earliest times are enough, as all conditions on them have the form "not before".
+    If the largest token was not seen, it is the smallest possible one. `expiry` is the earliest time at which the
+    current grant may expire (0: at any time). `now` is the earliest time at which the last operation may have taken
+    effect. The earliest times are enough, as all conditions on them have the form "not before".
     """
 
     initial: Any = (FREE, -1, 0, 0, 0)
@@ -219,9 +219,7 @@ class LockModel:
         elif kind == "acquire" and operation.status is not None:
             # Refused. The output tells whether a free lock may refuse, too.
             kind, output = "refused", self._may_refuse_when_free(operation)
-        return Step(
-            kind, operation.status is not None, argument, output, operation.call_ns, operation.return_ns
-        )
+        return Step(kind, operation.status is not None, argument, output, operation.call_ns, operation.return_ns)
 
     def _may_refuse_when_free(self, operation: Operation) -> bool:
         assert operation.return_ns is not None
@@ -242,13 +240,7 @@ class LockModel:
             token = output if is_required else largest + 1
             if token <= largest:
                 return IMPOSSIBLE
-            after = (
-                token if is_required else UNSEEN,
-                token,
-                now + argument if argument else 0,
-                argument,
-                now,
-            )
+            after = (token if is_required else UNSEEN, token, now + argument if argument else 0, argument, now)
         elif kind == "refused":
             if holder == FREE and not output:
                 return IMPOSSIBLE
@@ -277,7 +269,8 @@ class LockModel:
         holder, largest = state[:2]
         if holder != UNSEEN:
             return bool(holder == step.argument)
-        # An unseen token may be any large enough one that is not another grant's. A refused token counts as a different one.
+        # An unseen token may be any large enough one that is not another grant's. A refused token counts as a different
+        # one.
         return (
             step.argument >= largest
             and step.argument not in self._tokens_seen

@@ -1,7 +1,7 @@
 """Reduce an illegal history to the few operations that show the violation.
 
-Only removals that would keep a legal history legal are made. So the rest is illegal for a reason that the whole history has.
-Removing a write whose value is read, for example, would show a bug that does not exist.
+Only removals that would keep a legal history legal are made. So the rest is illegal for a reason that the whole history
+has. Removing a write whose value is read, for example, would show a bug that does not exist.
 
 What must not live here: texts for people (`explanation`).
 """
@@ -25,8 +25,8 @@ def is_relevant(operation: Operation) -> bool:
     """
     Whether an operation can influence the verdict.
 
-    A failed operation did not happen. A get with an unknown output has no effect. A renew with an unknown outcome can only
-    extend a lease, and no other operation needs that.
+    A failed operation did not happen. A get with an unknown output has no effect. A renew with an unknown outcome can
+    only extend a lease, and no other operation needs that.
     """
     return operation.status == "ok" or (operation.status is None and operation.op not in ("get", "renew"))
 
@@ -104,12 +104,10 @@ def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]
     """
     Return operations that may be removed, each in a group of its own.
 
-    Without a read or a failed swap, the other operations still have their legal order. The same holds without a write, if
-    no other operation can have seen its value.
+    Without a read or a failed swap, the other operations still have their legal order. The same holds without a write,
+    if no other operation can have seen its value.
     """
-    groups = [
-        [o] for o in operations if o.status == "ok" and (o.op == "get" or (o.op == "cas" and not o.output))
-    ]
+    groups = [[o] for o in operations if o.status == "ok" and (o.op == "get" or (o.op == "cas" and not o.output))]
     seen_values: dict[Any, int] = {}
     for operation in operations:
         if operation.op == "append" or (operation.op == "delete" and operation.output is not None):
@@ -136,7 +134,8 @@ def _removable_of_lock(operations: list[Operation]) -> list[list[Operation]]:
     """
     Return operations that may be removed, in groups: refusals, renewals, and all operations with one token.
 
-    A grant is removed together with all operations of its token, unless an acquire was refused: that may need the holder.
+    A grant is removed together with all operations of its token, unless an acquire was refused: that may need the
+    holder.
     """
     groups = []
     of_token: dict[int, list[Operation]] = {}

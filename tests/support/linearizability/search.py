@@ -1,12 +1,13 @@
 """Search for a legal order of operations: Wing and Gong's algorithm with Lowe's memory.
 
-A legal order has every operation that returned. If one operation returned before another was called, it comes first. The
-model accepts all outputs in this order. An operation with an unknown outcome may come anywhere after its call, or be left out.
+A legal order has every operation that returned. If one operation returned before another was called, it comes first.
+The model accepts all outputs in this order. An operation with an unknown outcome may come anywhere after its call, or
+be left out.
 
-The search adds one operation after the other. When none can follow, it removes the last one and tries another. It remembers
-each position it has reached: (operations done, state). The operations done are a bitmap that begins at the first one not
-done, so it stays short in a long history. Of two visits with the same position, the one that has used fewer unknown
-operations can reach everything that the other can.
+The search adds one operation after the other. When none can follow, it removes the last one and tries another. It
+remembers each position it has reached: (operations done, state). The operations done are a bitmap that begins at the
+first one not done, so it stays short in a long history. Of two visits with the same position, the one that has used
+fewer unknown operations can reach everything that the other can.
 
 What must not live here: the legal behaviour (`models`), and texts for people (`explanation`).
 
@@ -60,8 +61,8 @@ class _Search:
     """
     One search.
 
-    `_next` and `_previous` link the events of the steps not done yet: event n is the call of step n, event count + n its
-    return. Steps with an unknown outcome never return, and are tried last, so they are in a list of their own.
+    `_next` and `_previous` link the events of the steps not done yet: event n is the call of step n, event count + n
+    its return. Steps with an unknown outcome never return, and are tried last, so they are in a list of their own.
     """
 
     def __init__(

@@ -17,7 +17,8 @@ from tests.support.linearizability.naive import is_lock_legal, is_register_legal
 
 def _o(text: str, client: str = "", key: str = "x") -> Operation:
     """
-    Build an operation from `call..return op input -> output`. Without a return the outcome is unknown; `!` means failed.
+    Build an operation from `call..return op input -> output`. Without a return the outcome is unknown; `!` means
+    failed.
 
     Values and tokens are numbers. `acquire 5` has a lease of 5, `acquire` has none. "no" means refused.
     """
@@ -168,11 +169,7 @@ def test_text_is_appended_to_text() -> None:
 
 def test_each_key_is_checked_by_itself() -> None:
     """The order between keys does not matter. A lock and a register with the same name are two keys."""
-    operations = [
-        _o("0..1 put 1", key="x"),
-        _o("2..3 get -> none", key="y"),
-        _o("2..3 acquire -> 1", key="x"),
-    ]
+    operations = [_o("0..1 put 1", key="x"), _o("2..3 get -> none", key="y"), _o("2..3 acquire -> 1", key="x")]
     assert check(operations).keys == 3 and check(operations).is_legal
     verdict = check([*operations, _o("4..5 get -> 2", key="y"), _o("4..5 get -> 2", key="x")])
     assert verdict.illegal_keys == ("register 'x'", "register 'y'")
@@ -186,10 +183,7 @@ def test_an_explanation_shows_only_the_relevant_operations() -> None:
     """Two writes and the stale read remain of a long history."""
     operations = []
     for n in range(40):
-        operations += [
-            _o(f"{4 * n}..{4 * n + 1} put {n}", "w"),
-            _o(f"{4 * n + 2}..{4 * n + 3} get -> {n}", "r"),
-        ]
+        operations += [_o(f"{4 * n}..{4 * n + 1} put {n}", "w"), _o(f"{4 * n + 2}..{4 * n + 3} get -> {n}", "r")]
     operations.append(_o("161..162 get -> 7", "stale"))
     explanation = check(operations).explanation
     assert explanation == (
@@ -223,10 +217,7 @@ def test_an_explanation_shows_only_the_relevant_operations() -> None:
         (ILLEGAL["two swaps of one value"], "it swapped and expected 1, but the register holds"),
         (ILLEGAL["two deletes of one value"], "it found a value, but the register holds nothing"),
         (ILLEGAL["an append to a number"], "nothing can be appended, for the register holds 1"),
-        (
-            ILLEGAL["two holders"],
-            "before the lease could have expired: the lock is held with token 1, until 100 ns",
-        ),
+        (ILLEGAL["two holders"], "before the lease could have expired: the lock is held with token 1, until 100 ns"),
         (ILLEGAL["a token that goes back"], "it was granted token 4, but token 5 was granted before it"),
         (ILLEGAL["a release by a stale holder"], "accepted with token 1, but the lock is held with token 2"),
         (ILLEGAL["an early refusal"], "it was refused before its lease could have expired"),
@@ -242,9 +233,7 @@ def test_an_explanation_names_the_reason(text: str, said: str) -> None:
 
 def test_the_reduction_never_creates_another_reason() -> None:
     """The write that a stale read saw stays. Without it the value would seem to come from nowhere."""
-    explanation = check(
-        _history("0..1 put 1; 2..3 get -> 1; 4..5 put 2; 6..7 get -> 1; 8..9 put 3")
-    ).explanation
+    explanation = check(_history("0..1 put 1; 2..3 get -> 1; 4..5 put 2; 6..7 get -> 1; 8..9 put 3")).explanation
     assert "3 of 5 operations" in explanation and "no operation wrote" not in explanation
     explanation = check(
         _history("0..1 acquire 9 -> 1; 2..3 release 1 -> ok; 4..5 acquire -> 2; 6..7 renew 1 -> ok")
@@ -409,9 +398,7 @@ def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[O
 
 def test_the_document_shows_a_real_explanation() -> None:
     """The example in docs/internals/simulation.md is the checker's own output."""
-    document = (Path(__file__).resolve().parents[3] / "docs/internals/simulation.md").read_text(
-        encoding="utf-8"
-    )
+    document = (Path(__file__).resolve().parents[3] / "docs/internals/simulation.md").read_text(encoding="utf-8")
     shown = document.split("## Histories")[1].split("```text")[1].split("```")[0].strip()
     million = 1_000_000
     operations = [

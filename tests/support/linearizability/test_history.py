@@ -75,11 +75,7 @@ def test_files_of_several_processes_are_one_history(tmp_path: Path) -> None:
     (tmp_path / "b").write_text(
         json.dumps(PUT | {"call_ns": 7, "return_ns": 8, "status": "ok"}) + "\n\n" + json.dumps(PUT) + "\n"
     )
-    assert [(o.call_ns, o.return_ns) for o in load(tmp_path / "a", tmp_path / "b")] == [
-        (5, None),
-        (7, None),
-        (7, 8),
-    ]
+    assert [(o.call_ns, o.return_ns) for o in load(tmp_path / "a", tmp_path / "b")] == [(5, None), (7, None), (7, 8)]
 
 
 def test_optional_keys_may_be_missing(tmp_path: Path) -> None:
@@ -131,14 +127,15 @@ def test_optional_keys_may_be_missing(tmp_path: Path) -> None:
             "acquire returned ok without a token",
         ),
         ({"op": "release", "input": {"token": None}}, "the input of release is not"),
-        (
-            {"op": "renew", "input": {"token": 1}, "return_ns": 6, "output": True},
-            "the output of renew is not",
-        ),
+        ({"op": "renew", "input": {"token": 1}, "return_ns": 6, "output": True}, "the output of renew is not"),
     ],
 )
 def test_a_malformed_line_is_an_error(tmp_path: Path, line: Any, said: str) -> None:
-    """Nothing is guessed. A misspelt key would otherwise turn an output into an unknown outcome, and hide a violation."""
+    """
+    Nothing is guessed.
+
+    A misspelt key would otherwise turn an output into an unknown outcome, and hide a violation.
+    """
     path = tmp_path / "h"
     text = line if isinstance(line, str) else json.dumps(PUT | line)
     path.write_text(json.dumps(PUT) + "\n" + text + "\n")

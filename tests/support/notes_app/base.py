@@ -1,8 +1,9 @@
 """
 The application that the differential suite writes once for each framework.
 
-`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a hook, inserts a note, and then does what the action
-says. `POST /TENANT/look/NAME` only reads, outside of any transaction. Both answer with the state of their connection.
+`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a hook, inserts a note, and then does what
+the action says. `POST /TENANT/look/NAME` only reads, outside of any transaction. Both answer with the state of their
+connection.
 """
 
 from __future__ import annotations

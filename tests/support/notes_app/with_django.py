@@ -60,7 +60,9 @@ class Router:
 
 
 class Tenants(MiddlewareMixin):  # type: ignore[misc]
-    """It chooses the tenant on the connection, as django-tenants does, and answers exceptions before coordlib sees them."""
+    """
+    It chooses the tenant on the connection, as django-tenants does, and answers exceptions before coordlib sees them.
+    """
 
     def process_request(self, request: Any) -> None:
         tenant = request.path.split("/")[1]
@@ -113,9 +115,7 @@ def view(service: Service, request: Any, tenant: str, action: str, name: str) ->
 async def async_view(service: Service, request: Any, tenant: str, action: str, name: str) -> JsonResponse:
     await Note.objects.aexists()
     if service.mode != "caller":
-        return await sync_to_async(write_atomically if service.mode == "own" else write)(
-            service, action, name
-        )
+        return await sync_to_async(write_atomically if service.mode == "own" else write)(service, action, name)
     async with service.cluster.transaction(timeout=60):
         service.cluster.map("notes")[name] = True
         return await sync_to_async(write)(service, action, name)

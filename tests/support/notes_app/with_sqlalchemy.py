@@ -20,15 +20,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 import coordlib
 from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware
 from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
-from tests.support.notes_app.base import (
-    POOL_SIZE,
-    STATE,
-    THREADS,
-    Handled,
-    Service,
-    ThreadedWSGI,
-    asgi_server,
-)
+from tests.support.notes_app.base import POOL_SIZE, STATE, THREADS, Handled, Service, ThreadedWSGI, asgi_server
 
 OPTIONS: dict[str, Any] = {"is_durable": False, "early_listeners": True}
 POOL = {"pool_size": POOL_SIZE, "max_overflow": 0, "pool_use_lifo": True, "pool_pre_ping": True}

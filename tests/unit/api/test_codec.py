@@ -63,10 +63,7 @@ def test_a_value_comes_back_as_it_was_put(value: Any) -> None:
 @pytest.mark.parametrize(
     ("value", "encoded"),
     [
-        (
-            datetime(2026, 3, 1, 14, 30, tzinfo=UTC),
-            "c07819323032362d30332d30315431343a33303a30302b30303a3030",
-        ),
+        (datetime(2026, 3, 1, 14, 30, tzinfo=UTC), "c07819323032362d30332d30315431343a33303a30302b30303a3030"),
         (
             datetime(2026, 3, 1),  # noqa: DTZ001  # without a time zone
             "d81b826f707974686f6e2f6461746574696d6573323032362d30332d30315430303a30303a3030",
@@ -141,22 +138,14 @@ def test_bytes_that_no_codec_has_written_are_a_protocol_error(data: bytes) -> No
         pass
 
 
-@pytest.mark.parametrize(
-    "text", ["9" * 1000 + "E-10000", "-" + "9" * 1000 + "E+10000"], ids=["smallest", "largest"]
-)
+@pytest.mark.parametrize("text", ["9" * 1000 + "E-10000", "-" + "9" * 1000 + "E+10000"], ids=["smallest", "largest"])
 def test_the_longest_decimals_come_back(text: str) -> None:
     assert decode_value(encode_value(Decimal(text))).as_tuple() == Decimal(text).as_tuple()
 
 
 @pytest.mark.parametrize(
     "item",
-    [
-        10**1000,
-        -(10**1000),
-        CBORTag(4, [0, 10**1000]),
-        CBORTag(4, [10**9, 1]),
-        CBORTag(4, [0, "1"]),
-    ],
+    [10**1000, -(10**1000), CBORTag(4, [0, 10**1000]), CBORTag(4, [10**9, 1]), CBORTag(4, [0, "1"])],
     ids=range(5),
 )
 def test_numbers_that_would_freeze_a_reader_are_refused(item: object) -> None:
@@ -172,11 +161,7 @@ def test_other_tags_are_refused(encoded: str) -> None:
 
 
 @fuzz
-@given(
-    st.lists(st.integers(-(2**63), 2**63 - 1))
-    | st.lists(st.binary(max_size=3))
-    | st.lists(st.text(max_size=3))
-)
+@given(st.lists(st.integers(-(2**63), 2**63 - 1)) | st.lists(st.binary(max_size=3)) | st.lists(st.text(max_size=3)))
 def test_encoded_keys_sort_like_the_keys(keys: list[Any]) -> None:
     encoded = [encode_key(key) for key in keys]
     assert sorted(keys) == [decode_key(data) for data in sorted(encoded)]
@@ -202,13 +187,7 @@ def test_a_prefix_of_bytes_may_end_with_the_last_byte() -> None:
 
 @pytest.mark.parametrize(
     ("key", "words"),
-    [
-        (True, "got bool"),
-        (None, "got NoneType"),
-        (2**63, "64 bits"),
-        (-(2**63) - 1, "64 bits"),
-        ("\ud800", "encoded"),
-    ],
+    [(True, "got bool"), (None, "got NoneType"), (2**63, "64 bits"), (-(2**63) - 1, "64 bits"), ("\ud800", "encoded")],
     ids=ascii,
 )
 def test_other_keys_are_refused(key: Any, words: str) -> None:

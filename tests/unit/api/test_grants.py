@@ -13,13 +13,7 @@ from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.lock import LOST_HOLDS_MAX, Acquisition, Hold, Lock, cancel_task
 from coordlib.api.locks.spec import lock_spec
 from coordlib.cbor import encode
-from coordlib.errors import (
-    CommitTimeout,
-    ForkedError,
-    LockLost,
-    NoQuorum,
-    SessionExpired,
-)
+from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, SessionExpired
 from coordlib.machine.locks import Locks
 from coordlib.operations.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
 
@@ -28,7 +22,9 @@ GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)
 
 
 class Node:
-    """Answers each request with the next step of its script: results, an error, or a function that returns one of them."""
+    """
+    Answers each request with the next step of its script: results, an error, or a function that returns one of them.
+    """
 
     shard_count = 1
     request_timeout_ms = 5000
@@ -50,9 +46,7 @@ class Node:
         answer: Any = None
         while True:
             try:
-                step = (
-                    operation.throw(answer) if isinstance(answer, BaseException) else operation.send(answer)
-                )
+                step = operation.throw(answer) if isinstance(answer, BaseException) else operation.send(answer)
             except StopIteration as end:
                 return end.value
             answer = self._answer(step)
@@ -158,9 +152,7 @@ def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> Non
     assert (grant.lost, caplog.records, node.view.grants) == (False, [], {})
 
 
-def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(caplog: pytest.LogCaptureFixture) -> None:
     """The cluster may see the holder's own release first."""
     node = Node(GRANTED, ("held",))
     grant = node.grant()
@@ -177,9 +169,7 @@ def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(
     [(Node.pause, SessionExpired), (lambda node: node.view.notices.update({1: (7, True)}), LockLost)],
     ids=["pause", "break"],
 )
-def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
-    meanwhile: Any, error: type[Exception]
-) -> None:
+def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(meanwhile: Any, error: type[Exception]) -> None:
     node = Node(lambda node: meanwhile(node) or GRANTED)
     with pytest.raises(error, match="lost before this process could use it"):
         node.lock.acquire(timeout=1)
@@ -194,9 +184,7 @@ def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(
         ([NoQuorum("late"), asyncio.CancelledError()], asyncio.CancelledError),
     ],
 )
-def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(
-    script: list[Any], error: type[Exception]
-) -> None:
+def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(script: list[Any], error: type[Exception]) -> None:
     node = Node(QUEUED, *script)
     with pytest.raises(error):
         node.lock.acquire(timeout=1)
@@ -206,9 +194,7 @@ def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(
 @pytest.mark.parametrize(
     ("blocking", "timeout", "within"), [(True, -1, 3), (True, None, None), (True, 1, 1), (False, None, 0)]
 )
-def test_only_a_timeout_of_minus_one_means_that_of_the_handle(
-    blocking: bool, timeout: Any, within: Any
-) -> None:
+def test_only_a_timeout_of_minus_one_means_that_of_the_handle(blocking: bool, timeout: Any, within: Any) -> None:
     assert Node(timeout=3).lock._timeout_of(blocking, timeout) == within
 
 
@@ -269,12 +255,9 @@ def test_a_forced_break_waits_for_nobody() -> None:
 
 
 @pytest.mark.parametrize(
-    ("meanwhile", "error"),
-    [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None), ("fail", KeyError)],
+    ("meanwhile", "error"), [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None), ("fail", KeyError)]
 )
-def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellation(
-    meanwhile: str, error: Any
-) -> None:
+def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellation(meanwhile: str, error: Any) -> None:
     async def hold() -> None:
         lock, task = AsyncLock(Node(GRANTED).spec), asyncio.current_task()
         async with lock as grant:

@@ -126,9 +126,7 @@ def test_a_lost_lease_is_replaced(desk: Desk) -> None:
     assert desk.mint() == (START + 20_000, 9)
 
 
-@pytest.mark.parametrize(
-    "error", [coordlib.SessionExpired("it ended"), coordlib.errors.LeadershipLost("it ended")]
-)
+@pytest.mark.parametrize("error", [coordlib.SessionExpired("it ended"), coordlib.errors.LeadershipLost("it ended")])
 def test_a_lease_outlives_its_session(desk: Desk, error: coordlib.CoordError) -> None:
     """The request is made again in the next session."""
     desk._ask()
@@ -225,9 +223,7 @@ def test_a_refusal_without_waiting_callers_is_logged(desk: Desk, caplog: pytest.
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.refused"]
 
 
-def test_a_clock_before_the_epoch_is_logged_and_then_an_error(
-    desk: Desk, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_clock_before_the_epoch_is_logged_and_then_an_error(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
     """Id time stands still until the epoch, so there are ids for one window only."""
     desk.lease(5, 77, 0, WINDOW_MS_MAX)
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.before_epoch"]

@@ -53,9 +53,7 @@ class Queue(coordlib.Aggregate):
 class Model:
     """The value of a snapshot is 0."""
 
-    events: dict[int, tuple[str, int, int]] = field(
-        default_factory=dict
-    )  # position -> stream, version, value
+    events: dict[int, tuple[str, int, int]] = field(default_factory=dict)  # position -> stream, version, value
     position: int = 0  # before that of the next event
     deleted: dict[str, int] = field(default_factory=lambda: dict.fromkeys(NAMES, 0))
     results: dict[int, tuple[int, int]] = field(default_factory=dict)  # of appends, by their first value
@@ -65,9 +63,7 @@ class Model:
     def visible(self, name: str) -> list[tuple[int, int, int]]:
         """Position, version and value."""
         rows = self.events.items()
-        return [
-            (at, n, value) for at, (stream, n, value) in rows if stream == name and n > self.deleted[name]
-        ]
+        return [(at, n, value) for at, (stream, n, value) in rows if stream == name and n > self.deleted[name]]
 
     def version(self, name: str) -> int:
         return max((version for _, version, _ in self.visible(name)), default=0)
@@ -136,18 +132,12 @@ class Run:
 
     def state(self) -> list[Any]:
         streams = self.driver.machine.kind(Streams)
-        return [
-            streams.first,
-            streams.next,
-            *(list(getattr(streams, name).items()) for name in streams.TABLES),
-        ]
+        return [streams.first, streams.next, *(list(getattr(streams, name).items()) for name in streams.TABLES)]
 
     def transact_gen(self, operation: OpGen[T]) -> OpGen[T]:
         buffer = WriteBuffer(self.node, is_read_only=False)
         block = TransactionBlock(
-            Scope(
-                self.node, TransactionRecord(b"", "", b"", 0, 0), buffer, ScopeRole.INITIATOR, is_async=False
-            )
+            Scope(self.node, TransactionRecord(b"", "", b"", 0, 0), buffer, ScopeRole.INITIATOR, is_async=False)
         )
         block.enter()
         try:
@@ -180,9 +170,7 @@ class Run:
         version, is_known = model.version(name), values[0] in model.results
         fits = expected in (ANY, version) or (expected == EXISTS and version > 0)
         events = [("Joined", {"value": value}) for value in values]
-        operation = _StreamBase(self.node, name)._append_gen(
-            events, expected, UUID(int=values[0]), None, None
-        )
+        operation = _StreamBase(self.node, name)._append_gen(events, expected, UUID(int=values[0]), None, None)
         found = self.write(operation, is_transaction=is_transaction)
         if self.is_applied and fits and not is_known:
             model.results[values[0]] = model.add(name, values)
@@ -235,9 +223,7 @@ class Run:
 
     def read(self, reading: _Reading) -> list[tuple[int, int, int]]:
         pages = iter(lambda: self.run(reading.next_gen()), [])
-        return [
-            (event.position, event.version, event.data.get("value", 0)) for page in pages for event in page
-        ]
+        return [(event.position, event.version, event.data.get("value", 0)) for page in pages for event in page]
 
     def follow(self, after: int) -> list[int]:
         subscription = BatchSubscription(self.node, after, (), None)
@@ -291,7 +277,11 @@ class Run:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_streams_agree_with_a_model(seed: int) -> None:
-    """With deletes, retention, restores, retries and transactions. A load from the cache or a snapshot equals a replay."""
+    """
+    With deletes, retention, restores, retries and transactions.
+
+    A load from the cache or a snapshot equals a replay.
+    """
     run = Run(seed)
     steps: list[Callable[[], None]] = [run.append, run.repeat, run.update] * 5
     steps += [run.delete, run.retain, run.back_up, run.restore]

@@ -64,9 +64,7 @@ class Log:
     def commit(self, *participants: tuple[str, bytes]) -> bytes:
         self._number += 1
         gtid = join_gtid(self.now_ms, GONE, self._number)
-        body = Transactions.decide.encode(
-            gtid, participants=[(name, "n", bqual) for name, bqual in participants]
-        )
+        body = Transactions.decide.encode(gtid, participants=[(name, "n", bqual) for name, bqual in participants])
         assert ask(self.cluster, RequestKind.COMMAND, body)[0] == TxStatus.COMMITTED
         return gtid
 
@@ -189,9 +187,7 @@ def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> No
     gtids, node = log.cluster._coordinator.gtids, log.cluster._node
     view = type("View", (), {"session_id": property(lambda self: next(found))})()
     driver = SimpleNamespace(view=view, read_only_claims=None)
-    monkeypatch.setattr(
-        gtids, "_node", SimpleNamespace(driver=driver, clock=node.clock, request_timeout_ms=60_000)
-    )
+    monkeypatch.setattr(gtids, "_node", SimpleNamespace(driver=driver, clock=node.clock, request_timeout_ms=60_000))
     gtid, _ = node.run(gtids.mint_gen())
     assert gtid[6:14] == (7).to_bytes(8)
     monkeypatch.setattr(gtids._node, "request_timeout_ms", 0)
@@ -236,9 +232,7 @@ def test_dead_participants_do_not_delay_searches(log: Log) -> None:
             return []
 
     for number in range(LEFT):
-        unfinished = Unfinished(
-            join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away(is_over)),)
-        )
+        unfinished = Unfinished(join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away(is_over)),))
         agent.finish_later(unfinished)
     try:
         agent.register(Searched("stock"))
@@ -345,7 +339,11 @@ def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(
 
 
 def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
-    """After a restore from a backup, transaction time is behind the horizon. Older transactions could not be decided."""
+    """
+    After a restore from a backup, transaction time is behind the horizon.
+
+    Older transactions could not be decided.
+    """
     horizon_ms = log.now_ms + 600_000
     ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
     gtid, _ = log.cluster._node.run(log.cluster._coordinator.gtids.mint_gen())

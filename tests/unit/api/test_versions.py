@@ -48,9 +48,7 @@ SCALARS: dict[Any, st.SearchStrategy[Any]] = {
 def _dataclass(fields: Fields, **options: bool) -> Any:
     """Half of the fields with a default are not arguments of the constructor."""
     declared = [
-        (name, kind, dataclasses.field(default_factory=default, init=name[-1] == "0"))
-        if default
-        else (name, kind)
+        (name, kind, dataclasses.field(default_factory=default, init=name[-1] == "0")) if default else (name, kind)
         for name, kind, default in fields
     ]
     return dataclasses.make_dataclass("Generated", declared, **options)  # type: ignore[arg-type]
@@ -58,8 +56,7 @@ def _dataclass(fields: Fields, **options: bool) -> Any:
 
 def _model(fields: Fields) -> Any:
     declared: Any = {
-        name: (kind, pydantic.Field(default_factory=default) if default else ...)
-        for name, kind, default in fields
+        name: (kind, pydantic.Field(default_factory=default) if default else ...) for name, kind, default in fields
     }
     return pydantic.create_model("Generated", **declared)
 
@@ -116,9 +113,7 @@ def _optional(pair: Pair) -> Pair:
 
 
 def _list(pair: Pair) -> Pair:
-    values = st.lists(pair.values, max_size=2).map(
-        lambda rows: Values(*([row[i] for row in rows] for i in range(4)))
-    )
+    values = st.lists(pair.values, max_size=2).map(lambda rows: Values(*([row[i] for row in rows] for i in range(4))))
     return Pair(list[pair.ours], list[pair.theirs], values, pair.has_objects, pair.has_objects)  # type: ignore[name-defined]
 
 
@@ -136,9 +131,7 @@ def _classes(define: Define, common: list[Pair], our_count: int, their_count: in
     ours, theirs = version(0, "our", our_count), version(1, "their", their_count)
 
     def values(rows: tuple[Values, ...], number: int) -> Values:
-        before, seen, changed, after = (
-            {f"common_{i}": row[at] for i, row in enumerate(rows)} for at in range(4)
-        )
+        before, seen, changed, after = ({f"common_{i}": row[at] for i, row in enumerate(rows)} for at in range(4))
         our_own = {f"our_{i}": number for i in range(our_count)}
         their_own = {f"their_{i}": number for i in range(their_count)}
         return Values(
@@ -150,11 +143,7 @@ def _classes(define: Define, common: list[Pair], our_count: int, their_count: in
 
     rows = st.tuples(*[pair.values for pair in common])
     return Pair(
-        ours,
-        theirs,
-        st.builds(values, rows, st.integers(0, 9)),
-        any(p.has_list_of_objects for p in common),
-        True,
+        ours, theirs, st.builds(values, rows, st.integers(0, 9)), any(p.has_list_of_objects for p in common), True
     )
 
 

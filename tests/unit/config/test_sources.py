@@ -56,9 +56,7 @@ def test_the_arguments_of_a_client_are_those_of_the_table() -> None:
     assert expected == {name: parameter.default for name, parameter in parameters.items()}
 
 
-def test_serve_has_an_option_for_each_setting_of_members_but_the_secret(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+def test_serve_has_an_option_for_each_setting_of_members_but_the_secret(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         _parser().parse_args(["serve", "--help"])
     options = re.findall(r"^  (--[\w-]+)", capsys.readouterr().out, re.MULTILINE)
@@ -133,11 +131,7 @@ def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
         start_timeout_ms=1000,
     )
     expected = ClientSettings(
-        cluster="other",
-        endpoints=(OTHER_ENDPOINT,),
-        secrets=(OTHER_SECRET,),
-        transport="memory",
-        timing=timing,
+        cluster="other", endpoints=(OTHER_ENDPOINT,), secrets=(OTHER_SECRET,), transport="memory", timing=timing
     )
     assert expected == connect(OTHER_ENDPOINT, cluster="other", secret=OTHER_SECRET, request_timeout=7)
 

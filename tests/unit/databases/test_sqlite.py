@@ -12,12 +12,7 @@ import pytest
 from coordlib.databases.base import Failures
 from coordlib.databases.sqlite import SQLite, SQLiteBranch
 from coordlib.errors import ConfigError, UsageError
-from coordlib.txn.branches import (
-    AsyncBranch,
-    BranchFailed,
-    BranchUnknown,
-    PreparedBranch,
-)
+from coordlib.txn.branches import AsyncBranch, BranchFailed, BranchUnknown, PreparedBranch
 from tests.support.databases import CLUSTER, names, new_gtid
 
 in_each_journal_mode = pytest.mark.parametrize("path", ["wal", "delete", "truncate"], indirect=True)
@@ -169,9 +164,7 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path
         (["SELECT 'SAVEPOINT a'", "!"], False),
     ],
 )
-def test_only_savepoints_from_before_the_first_failure_clear_it(
-    statements: list[str], is_whole: bool
-) -> None:
+def test_only_savepoints_from_before_the_first_failure_clear_it(statements: list[str], is_whole: bool) -> None:
     failures = Failures()
     for statement in statements:
         if statement == "!":
@@ -213,9 +206,7 @@ def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
 
 
 @in_each_journal_mode
-def test_a_failed_commit_has_an_unknown_outcome(
-    ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_commit_has_an_unknown_outcome(ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error claims neither success nor failure."""
     for happened in (True, False):
         branch = _written(ledger, str(happened))

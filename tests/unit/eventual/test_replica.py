@@ -150,10 +150,7 @@ def test_replicas_agree_after_any_exchange(seed: int) -> None:
     assert first
     for replica in replicas:
         assert contents(replica) == first
-        assert all(
-            map.count == sum(map.live(key) is not None for key in map.entries)
-            for map in replica.maps.values()
-        )
+        assert all(map.count == sum(map.live(key) is not None for key in map.entries) for map in replica.maps.values())
 
 
 # -- clocks --------------------------------------------------------------------------------------------------
@@ -414,9 +411,7 @@ def test_expired_keys_give_their_room_back() -> None:
 
 @pytest.mark.parametrize("old_ttl_ms", [0, 60_000])
 @pytest.mark.parametrize("is_seen", [True, False])
-def test_an_expired_key_is_remembered_while_a_value_that_it_has_met_can_live(
-    old_ttl_ms: int, is_seen: bool
-) -> None:
+def test_an_expired_key_is_remembered_while_a_value_that_it_has_met_can_live(old_ttl_ms: int, is_seen: bool) -> None:
     """The replica that is away keeps the old value. The other one meets it before or after its own write."""
     crowded = Crowded()
     here, away = crowded.replicas
@@ -437,9 +432,7 @@ def test_a_map_has_one_strategy() -> None:
     put(replica, b"a", b"1")
     with pytest.raises(UsageError, match="has resolve='last-writer-wins', not 'counter': use the same"):
         replica.check_strategy(replica.open("presence", "counter"))
-    with pytest.raises(
-        UsageError, match="resolve='newest' is not known; use one of 'last-writer-wins', 'keep-all'"
-    ):
+    with pytest.raises(UsageError, match="resolve='newest' is not known; use one of 'last-writer-wins', 'keep-all'"):
         replica.open("other", "newest")
 
 
@@ -449,9 +442,7 @@ def test_a_map_has_one_strategy() -> None:
         *(KeyChange(id, b"key", LWW.put(b"", Stamp(1, 1))) for id in (b"", b"\1", b"\xffname")),
         KeyChange(b"\1presence", b"key", b"no state"),
         KeyChange(b"\2presence", b"key", b"\xff"),
-        KeyChange(
-            b"\1presence", b"key", LWW.put(b"", Stamp((1 << 64) - 1, 1))
-        ),  # nobody could write it again
+        KeyChange(b"\1presence", b"key", LWW.put(b"", Stamp((1 << 64) - 1, 1))),  # nobody could write it again
         KeyChange(b"\1presence", b"key", LWW.put(bytes(5 << 20), Stamp(1, 1))),
     ],
 )

@@ -66,9 +66,7 @@ def play(strategy: Strategy, steps: Iterable[tuple[int, str, int, int]]) -> tupl
         process.state = change(strategy, before, what, value, stamp)
         if process.state != before:
             events.append(
-                Event(
-                    value, what != "write" and (what, strategy.name) != ("discard", "counter"), process.seen
-                )
+                Event(value, what != "write" and (what, strategy.name) != ("discard", "counter"), process.seen)
             )
             process.seen |= {len(events) - 1}
     return processes, events
@@ -131,17 +129,13 @@ def test_keep_all_keeps_what_nobody_has_replaced(steps: Any) -> None:
 def test_an_add_wins_over_a_remove_that_has_not_seen_it(steps: Any) -> None:
     processes, events = play(BY_NAME["set"], [step for step in steps if step[1] != "delete"])
     for process in processes:
-        expected = unseen(
-            events, process.seen, lambda other, write: other.is_removal and other.value == write.value
-        )
+        expected = unseen(events, process.seen, lambda other, write: other.is_removal and other.value == write.value)
         assert values(BY_NAME["set"], process.state) == expected
 
 
 @given(steps=STEPS)
 @pytest.mark.parametrize(("name", "choose"), [("max", max), ("min", min)])
-def test_the_greatest_and_the_smallest_value_stay_until_they_are_deleted(
-    name: str, choose: Any, steps: Any
-) -> None:
+def test_the_greatest_and_the_smallest_value_stay_until_they_are_deleted(name: str, choose: Any, steps: Any) -> None:
     processes, events = play(BY_NAME[name], steps)
     for process in processes:
         left = unseen(events, process.seen, lambda other, _: other.is_removal)
@@ -171,9 +165,7 @@ def test_a_counter_has_the_sum_of_all_adds_that_nobody_has_deleted(steps: Any) -
         process.seen |= {number}
     for process in processes:
         gone = frozenset().union(*(deletes[n] for n in process.seen if n in deletes))
-        assert strategy.value(process.state) == sum(
-            adds[n][0] for n in process.seen if n in adds and n not in gone
-        )
+        assert strategy.value(process.state) == sum(adds[n][0] for n in process.seen if n in adds and n not in gone)
 
 
 @given(steps=STEPS)

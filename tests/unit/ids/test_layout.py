@@ -76,13 +76,7 @@ def test_ids_sort_by_time(layout: Layout, data: st.DataObject) -> None:
     ids=["twitter", "discord", "instagram", "sonyflake"],
 )
 def test_ids_of_other_systems_are_read_correctly(
-    layout: Layout,
-    number: int,
-    time: str,
-    worker: int,
-    datacenter: int | None,
-    in_datacenter: int,
-    sequence: int,
+    layout: Layout, number: int, time: str, worker: int, datacenter: int | None, in_datacenter: int, sequence: int
 ) -> None:
     """Published ids, or ids minted by other libraries."""
     info = inspect(number, layout)
@@ -98,23 +92,13 @@ def test_the_parts_of_an_id_as_text() -> None:
         "worker 378 (data centre 11, worker 26 in it), sequence 0, layout twitter"
     )
     known = dataclasses.replace(inspect(5 << 22 | 1 << 10 | 3), node="orders-1")
-    assert (
-        str(known)
-        == "20972547: 2025-01-01T00:00:00.005Z, worker 3, sequence 1, layout default, minted by orders-1"
-    )
+    assert str(known) == "20972547: 2025-01-01T00:00:00.005Z, worker 3, sequence 1, layout default, minted by orders-1"
 
 
 def test_the_presets() -> None:
     """Their bits, and the date on which each ends."""
     parts = {
-        n: (
-            p.time_bits,
-            p.sequence_bits,
-            p.worker_bits,
-            p.unit_ms,
-            p.worker_is_lowest,
-            str(p.expires_at)[:10],
-        )
+        n: (p.time_bits, p.sequence_bits, p.worker_bits, p.unit_ms, p.worker_is_lowest, str(p.expires_at)[:10])
         for n, p in LAYOUTS.items()
     }
     assert parts == {

@@ -195,7 +195,11 @@ def test_with_a_stopped_clock_minting_borrows_up_to_the_limit(locked: bool) -> N
 
 @both_modes
 def test_after_a_step_back_of_the_clock_ids_continue(locked: bool) -> None:
-    """After a step of an hour, minting uses up `max_ahead_ms` and then waits for the hour. Each step is counted once."""
+    """
+    After a step of an hour, minting uses up `max_ahead_ms` and then waits for the hour.
+
+    Each step is counted once.
+    """
     clock = Clock(3_600_000 * MS)
     minter = Minter(DEFAULT, clock_ns=clock, max_ahead_ms=1000, lock_every_call=locked)
     minter.install(7, 10_000_000, 20_000_000, 10_000_000)
@@ -313,7 +317,11 @@ def test_ids_rise_over_a_change_to_a_smaller_worker(layout: Layout) -> None:
 
 
 def test_renewal_is_due_after_a_quarter_of_the_window() -> None:
-    """The first mint afterwards calls the hook, once. It is called again after an extension, and after `retry_renewal`."""
+    """
+    The first mint afterwards calls the hook, once.
+
+    It is called again after an extension, and after `retry_renewal`.
+    """
     clock, due = Clock(), []
     minter = Minter(DEFAULT, clock_ns=clock, on_renewal_due=lambda: due.append(clock.now_ns // MS))
     minter.install(1, 1000, 1400, 1000)
@@ -352,7 +360,11 @@ def test_renewal_is_due_to_a_block_too_and_what_the_hook_raises_is_raised() -> N
 
 
 def test_on_exhausted_is_called_instead_of_raising() -> None:
-    """It waits or installs a window, without locks held, and the mint continues. If it raises, the mint raises the same."""
+    """
+    It waits or installs a window, without locks held, and the mint continues.
+
+    If it raises, the mint raises the same.
+    """
     clock, needs = Clock(), []
 
     def help_minter(need: NeedsWindow | NeedsWait) -> None:
@@ -423,7 +435,9 @@ def test_id_time_follows_the_time_reported_with_an_extension() -> None:
 
 @both_modes
 def test_setting_the_time_loses_no_id(locked: bool) -> None:
-    """The rest of a chunk is used after an extension, after a failed renewal, and after another window of the same worker."""
+    """
+    The rest of a chunk is used after an extension, after a failed renewal, and after another window of the same worker.
+    """
     minter = Minter(DEFAULT, clock_ns=Clock(), lock_every_call=locked)
     minter.install(1, 1000, 2000, 1000)
     ids = [minter.mint()]
@@ -451,9 +465,7 @@ def test_with_a_window_in_the_future_id_time_is_its_start() -> None:
     assert DEFAULT.decompose(minter.mint())[0] == 600_000
 
 
-@pytest.mark.parametrize(
-    "window", [(-1, 0, 5, 0), (4, 0, 5, 0), (0, -1, 5, 0), (0, 5, 5, 0), (0, 256, 300, 256)]
-)
+@pytest.mark.parametrize("window", [(-1, 0, 5, 0), (4, 0, 5, 0), (0, -1, 5, 0), (0, 5, 5, 0), (0, 256, 300, 256)])
 def test_an_invalid_window_is_refused(window: tuple[int, int, int, int]) -> None:
     """An unknown worker, an empty window, or units after the layout's end."""
     minter = Minter(TINY, clock_ns=Clock(), max_ahead_ms=10)

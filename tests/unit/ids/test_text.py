@@ -47,9 +47,7 @@ def test_texts_sort_like_the_numbers(form: Form, numbers: list[int]) -> None:
 
 
 @each_form
-@given(
-    text=st.text(max_size=20) | st.text(alphabet="0123456789abcdefXYZxyzilouILOU-", min_size=11, max_size=16)
-)
+@given(text=st.text(max_size=20) | st.text(alphabet="0123456789abcdefXYZxyzilouILOU-", min_size=11, max_size=16))
 def test_every_id_has_only_one_text(form: Form, text: str) -> None:
     try:
         number = form.read(text)

@@ -167,9 +167,7 @@ def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool
 @both_modes
 @pytest.mark.parametrize("first", ["mint", "refill", "many"])
 @pytest.mark.parametrize("then", ["mint", "many", "later"])
-def test_a_switch_at_any_bytecode_repeats_no_id(
-    locked: bool, first: str, then: str, small_chunks: None
-) -> None:
+def test_a_switch_at_any_bytecode_repeats_no_id(locked: bool, first: str, then: str, small_chunks: None) -> None:
     """
     Stop one mint at each of its bytecodes in turn. Another thread mints, if the lock is free, and then the
     first one continues. No id repeats, and later ids are larger.

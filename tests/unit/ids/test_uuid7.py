@@ -82,9 +82,7 @@ def test_times_beyond_48_bits_are_refused() -> None:
         uuid7_time(uuid.UUID(int=(1 << 48) - 1 << 80 | 7 << 76 | 2 << 62))
 
 
-@pytest.mark.parametrize(
-    "value", [uuid.uuid4(), uuid.UUID(int=7 << 76), "017F22E2-79B0-7CC3-98C4-DC0C0C07398F"]
-)
+@pytest.mark.parametrize("value", [uuid.uuid4(), uuid.UUID(int=7 << 76), "017F22E2-79B0-7CC3-98C4-DC0C0C07398F"])
 def test_the_time_of_another_uuid_is_refused(value: uuid.UUID) -> None:
     """Another version, another variant, or a text."""
     with pytest.raises(UsageError, match="version 7"):

@@ -11,12 +11,7 @@ import pytest
 
 from coordlib import errors
 from coordlib.cbor import encode
-from coordlib.errors import (
-    IndeterminateError,
-    KeyExists,
-    RemoteProtocolError,
-    UsageError,
-)
+from coordlib.errors import IndeterminateError, KeyExists, RemoteProtocolError, UsageError
 from coordlib.machine import Limits, Machine, StaleRequest, UnknownCommand, commands
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.locks import Locks
@@ -65,9 +60,9 @@ def test_defaults_and_names_of_arguments_are_those_of_the_function() -> None:
 def test_entry_header_is_thirty_three_bytes() -> None:
     """Disk: this is the layout of an entry, byte by byte."""
     data = commands.pack_entry(1, 2, 3, 4, b"operation")
-    assert data == bytes.fromhex(
-        "01" + "0000000000000001 0000000000000002 0000000000000003 0000000000000004"
-    ) + (b"operation")
+    assert data == bytes.fromhex("01" + "0000000000000001 0000000000000002 0000000000000003 0000000000000004") + (
+        b"operation"
+    )
     assert commands.unpack_entry(data) == (1, 2, 3, 4, b"operation")
 
 
@@ -164,9 +159,7 @@ def test_malformed_commands_are_a_protocol_error(operation: bytes) -> None:
         ("ids_window_ms_max", lambda size: IdWindows.renew.encode(b"n", 0, 1, size)),
     ],
 )
-def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(
-    limit: str, make: Callable[[int], bytes]
-) -> None:
+def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(limit: str, make: Callable[[int], bytes]) -> None:
     """A limit allows its own value, and the error names the limit."""
     limits = Limits()._replace(**{limit: 150})
     commands.decode_command(make(150), limits)

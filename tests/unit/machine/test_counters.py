@@ -36,10 +36,7 @@ def test_a_value_beyond_64_bits_is_refused(start: int, amount: int) -> None:
     driver.run(session, Counters.set.encode(HITS, start))
     driver.refusal(session, Counters.add.encode(HITS, amount), QuotaExceeded, "64 bits")
     writes = [Counters.increase.part(HITS, amount)]
-    assert driver.run(session, Transactions.decide.encode(b"", writes=writes))[:2] == [
-        TxStatus.ABORTED,
-        "quota",
-    ]
+    assert driver.run(session, Transactions.decide.encode(b"", writes=writes))[:2] == [TxStatus.ABORTED, "quota"]
     assert value(driver) == start
     with pytest.raises(RemoteProtocolError):
         driver.run(session, Counters.add.encode(HITS, MAX + 1))

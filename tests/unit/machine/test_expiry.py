@@ -154,9 +154,7 @@ def test_many_keys_end_in_small_steps() -> None:
     order = list(range(3 * ENDED_MAX))
     random.Random(1).shuffle(order)
     for number in order:
-        driver.run(
-            session, put(b"%04d" % number, 1000 + number), acknowledged=driver.sequences.get(session, 0)
-        )
+        driver.run(session, put(b"%04d" % number, 1000 + number), acknowledged=driver.sequences.get(session, 0))
     driver.now_ms += 2000
     driver.run(0, Maps.tidy.encode())
     assert keys(driver) == [b"%04d" % number for number in range(ENDED_MAX, 3 * ENDED_MAX)]

@@ -1,8 +1,8 @@
 """
 No single command leaves the cluster unusable for good, however extreme its arguments are.
 
-The arguments are derived from the annotations of each command, so a new command is covered without a change here. After the
-command, the state goes through a snapshot or a restore from a backup, and must then serve an ordinary workload.
+The arguments are derived from the annotations of each command, so a new command is covered without a change here. After
+the command, the state goes through a snapshot or a restore from a backup, and must then serve an ordinary workload.
 """
 
 from __future__ import annotations
@@ -100,9 +100,7 @@ class Arguments:
         if hint == LayoutFields:
             return [rng.choice((usual, self._draw(int))) for usual in LAYOUT]
         if origin is Annotated:
-            return self._draw(
-                parts[0], getattr(LIMITS, parts[1]) if isinstance(parts[1], str) else length_max
-            )
+            return self._draw(parts[0], getattr(LIMITS, parts[1]) if isinstance(parts[1], str) else length_max)
         if origin is tuple:
             return [self._accepted(part) for part in parts]
         if origin is Mapping:

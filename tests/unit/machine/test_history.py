@@ -55,11 +55,7 @@ def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
     driver.run(session, Maps.delete.encode(M, b"k"))
     first = bytes(7) + b"\2" + bytes(7) + b"\2" + bytes(7) + b"\1" + b"1"
     second = bytes(7) + b"\2" + bytes(7) + b"\3" + bytes(7) + b"\2" + b"2"
-    expected = [
-        [M, 2, 1000, b"k", first, None],
-        [M, 3, 1005, b"k", second, first],
-        [M, 4, 1005, b"k", None, second],
-    ]
+    expected = [[M, 2, 1000, b"k", first, None], [M, 3, 1005, b"k", second, first], [M, 4, 1005, b"k", None, second]]
     assert driver.ask(Maps.changes.encode(M, 0)) == [4, expected]
     assert driver.ask(Maps.changes.encode(M, 3)) == [4, expected[2:]]
 
@@ -112,10 +108,7 @@ def test_changes_of_a_range_of_keys_and_of_several_maps() -> None:
     assert [change[1] for change in changes(driver, 0, b"b")[1]] == [b"b", b"b\0", b"c"]
     names = NAME_SEPARATOR.join([b"other", M, b"none"])
     up_to, found = driver.ask(Maps.changes.encode(names, 2, b"", b"c", until=6))
-    assert (up_to, [tuple(change[:2]) for change in found]) == (
-        6,
-        [(b"other", 3), (M, 4), (b"other", 5), (M, 6)],
-    )
+    assert (up_to, [tuple(change[:2]) for change in found]) == (6, [(b"other", 3), (M, 4), (b"other", 5), (M, 6)])
 
 
 @pytest.mark.parametrize(
@@ -172,8 +165,8 @@ def test_who_waits_is_answered_when_something_happens_to_what_he_wants() -> None
 
 def test_so_many_changes_are_kept() -> None:
     """
-    At least as many as the limit says, and at most a quarter more. An older revision is refused, with the oldest one that
-    can be asked for.
+    At least as many as the limit says, and at most a quarter more. An older revision is refused, with the oldest one
+    that can be asked for.
     """
     driver, session = ready(history_changes_max=8)
     for number in range(100):
@@ -233,7 +226,11 @@ def test_a_lower_size_of_the_history_is_reached_in_steps_and_survives_a_snapshot
 
 
 def test_maps_that_come_and_go_leave_a_limited_number_of_histories() -> None:
-    """The oldest histories of deleted maps are forgotten. A revision before that is refused for every map without one."""
+    """
+    The oldest histories of deleted maps are forgotten.
+
+    A revision before that is refused for every map without one.
+    """
     driver, session = ready(maps_max=20)
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     for number in range(100):
@@ -258,9 +255,7 @@ def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
     meanwhile.
     """
     rng = random.Random(seed)
-    driver, session = ready(
-        history_changes_max=40, history_size_bytes_max=20_000, maps_max=3, update_pairs_max=6
-    )
+    driver, session = ready(history_changes_max=40, history_size_bytes_max=20_000, maps_max=3, update_pairs_max=6)
     monkeypatch.setattr("coordlib.machine.history.REWOUND_MAX", 3)
     names = [b"a", b"b", b"c"]
     past: dict[int, dict[bytes, dict[bytes, bytes]]] = {}
@@ -286,9 +281,7 @@ def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
         state = {name: dict(table) for name, table in past[since].items()}
         try:
             for name in names:
-                assert {key: value(record) for key, record in state[name].items()} == content(
-                    driver, name, since
-                )
+                assert {key: value(record) for key, record in state[name].items()} == content(driver, name, since)
             while since < driver.index:
                 query = Maps.changes.encode(joined, since, skip=len(partial), limit_bytes=rng.randrange(3000))
                 since, page = driver.ask(query)
@@ -353,7 +346,11 @@ def test_the_oldest_version_may_be_older_than_the_history() -> None:
 
 
 def test_a_map_that_was_deleted_can_be_read_as_it_was() -> None:
-    """Reading goes on at its revision while the map changes. What is not known any more is refused, and the future as well."""
+    """
+    Reading goes on at its revision while the map changes.
+
+    What is not known any more is refused, and the future as well.
+    """
     driver, session = ready(history_changes_max=4)
     pairs = {b"%d" % number: b"v" * 100 for number in range(4)}
     driver.run(session, Maps.update.encode(M, pairs))

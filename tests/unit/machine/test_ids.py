@@ -28,9 +28,7 @@ def ready(limits: Limits | None = None, now_ms: int = 1001) -> tuple[Driver, int
     return driver, driver.open("one")
 
 
-def lease(
-    driver: Driver, session: int, window_ms: int = 100, layout: Any = CL64, name: bytes = NAME
-) -> list[Any]:
+def lease(driver: Driver, session: int, window_ms: int = 100, layout: Any = CL64, name: bytes = NAME) -> list[Any]:
     """Lease a worker and return worker, lease, begin, end, now and epoch."""
     return driver.run(session, IdWindows.lease.encode(name, layout, window_ms))
 
@@ -46,10 +44,7 @@ def test_a_stranded_worker_is_given_away_last_and_its_windows_never_go_back() ->
     stranded, number, _, until, _, _ = lease(driver, session, layout=FEW)
     driver.run(0, MemberRegistry.log_time.encode(0))
     assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
-    assert driver.run(session, IdWindows.renew.encode(NAME, stranded, number, 100, until)) == [
-        until + 100,
-        until,
-    ]
+    assert driver.run(session, IdWindows.renew.encode(NAME, stranded, number, 100, until)) == [until + 100, until]
     worker, _, begin, *_ = lease(driver, session, layout=FEW)
     assert (worker, begin) == (1 - stranded, 1000)
     driver.now_ms += 100
@@ -185,9 +180,7 @@ def test_short_leases_by_the_thousand_cost_no_memory() -> None:
     for number in range(1, 2001):
         worker, _, begin, *_ = lease(driver, session, layout=FEW)
         driver.run(
-            session,
-            IdWindows.return_.encode(NAME, worker, number, begin + 1),
-            acknowledged=driver.last(session),
+            session, IdWindows.return_.encode(NAME, worker, number, begin + 1), acknowledged=driver.last(session)
         )
         driver.now_ms += 1
     driver.machine.check_invariants()
@@ -332,10 +325,7 @@ def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
     for number in range(HISTORY_MAX + 2):
         lease(driver, driver.open(f"node-{number}"), 100, one)
         driver.now_ms += 150
-    found = [
-        driver.ask(IdWindows.owner.encode(NAME, 0, 1000 + 150 * number))[0]
-        for number in range(HISTORY_MAX + 2)
-    ]
+    found = [driver.ask(IdWindows.owner.encode(NAME, 0, 1000 + 150 * number))[0] for number in range(HISTORY_MAX + 2)]
     assert found == [None, None, *[f"node-{number}" for number in range(2, HISTORY_MAX + 2)]]
     assert driver.ask(IdWindows.owner.encode(NAME, 0, 2350 + 99)) == ["node-9"]
     assert driver.ask(IdWindows.owner.encode(NAME, 0, 2350 + 100)) == [None]
@@ -384,11 +374,7 @@ def test_generators_can_be_looked_at() -> None:
     lease(driver, session)
     assert driver.ask(IdWindows.info.encode(NAME)) == [list(CL64), 1024, 4, 1, 1200, 7]
     # A skip frees workers whose last windows may still run, so leases may be ahead of time.
-    assert driver.ask(IdWindows.listing.encode()) == [
-        [[b"a", list(FEW), 1], [NAME, list(CL64), 4]],
-        False,
-        600_000,
-    ]
+    assert driver.ask(IdWindows.listing.encode()) == [[[b"a", list(FEW), 1], [NAME, list(CL64), 4]], False, 600_000]
     assert driver.ask(IdWindows.listing.encode(None, 1)) == [[[b"a", list(FEW), 1]], True, 600_000]
     assert driver.ask(IdWindows.listing.encode(b"a", 1)) == [[[NAME, list(CL64), 4]], False, 600_000]
 
@@ -432,9 +418,7 @@ class Model(RuleBasedStateMachine):
         self.last_ms = max(self.last_ms, LAYOUTS[name][4] + units.stop * LAYOUTS[name][3])
 
     @rule(
-        name=st.sampled_from(sorted(LAYOUTS)),
-        window_ms=st.integers(1, 90),
-        skip_ms=st.none() | st.integers(-50, 200),
+        name=st.sampled_from(sorted(LAYOUTS)), window_ms=st.integers(1, 90), skip_ms=st.none() | st.integers(-50, 200)
     )
     def lease(self, name: bytes, window_ms: int, skip_ms: int | None) -> None:
         if skip_ms is not None:
@@ -464,8 +448,7 @@ class Model(RuleBasedStateMachine):
 
     @precondition(lambda self: self.given)
     @rule(
-        pick=st.integers(0, 1000),
-        steps=st.lists(st.tuples(st.booleans(), st.integers(1, 90)), min_size=1, max_size=3),
+        pick=st.integers(0, 1000), steps=st.lists(st.tuples(st.booleans(), st.integers(1, 90)), min_size=1, max_size=3)
     )
     def use(self, pick: int, steps: list[tuple[bool, int]]) -> None:
         """Renew and return one lease in any order, while time passes."""
@@ -481,9 +464,7 @@ class Model(RuleBasedStateMachine):
         if held[0] != lease or held[4] or clock >= held[3]:
             with pytest.raises(NotHolder):
                 self.run(operation)
-            self.situations.note(
-                "a lease that was followed by another is renewed", held[0] not in (None, lease)
-            )
+            self.situations.note("a lease that was followed by another is renewed", held[0] not in (None, lease))
             self.situations.note("a lease that has run out is renewed", held[0] == lease and not held[4])
             self.situations.note("a lease that was returned is renewed", held[0] == lease and held[4])
             return

@@ -28,10 +28,7 @@ def copy(ledger: Ledger) -> Ledger:
     return other
 
 
-@given(
-    st.lists(st.tuples(st.integers(0, 40), st.booleans()), max_size=80),
-    st.sampled_from([2, 3, 5]),
-)
+@given(st.lists(st.tuples(st.integers(0, 40), st.booleans()), max_size=80), st.sampled_from([2, 3, 5]))
 def test_it_is_a_sorted_map(steps: list[tuple[int, bool]], records_max: int) -> None:
     """
     A ledger agrees with a dict after any insertions and drops, in pages from any key, and so does its copy.
@@ -104,12 +101,7 @@ def test_what_was_taken_stays_as_it_was() -> None:
 
 
 @pytest.mark.parametrize(
-    "data",
-    [
-        bytes(RECORD_BYTES - 1),
-        gtid(2) + bytes(8) + gtid(1) + bytes(8),
-        gtid(2) + bytes(8) + gtid(2) + bytes(8),
-    ],
+    "data", [bytes(RECORD_BYTES - 1), gtid(2) + bytes(8) + gtid(1) + bytes(8), gtid(2) + bytes(8) + gtid(2) + bytes(8)]
 )
 def test_malformed_records_are_refused(data: bytes) -> None:
     """Records of a wrong size or out of order are refused, within one piece and between two."""

@@ -44,16 +44,8 @@ REFUSED: list[tuple[str, int, Needs]] = [
     ("key_size_bytes_max", 50, lambda n: [Maps.update.encode(b"m", {b"k" * n: b"v"})]),
     ("value_size_bytes_max", 50, lambda n: [Maps.put.encode(b"m", b"k", b"v" * n)]),
     ("value_size_bytes_max", 50, lambda n: [Maps.compare_and_set.encode(b"m", b"k", None, b"v" * n)]),
-    (
-        "entry_size_bytes_max",
-        200,
-        lambda n: [Maps.put.encode(b"m", b"k", b"v" * (n - PUT_OVERHEAD_BYTES))],
-    ),
-    (
-        "state_size_bytes_max",
-        1000,
-        lambda n: [Maps.put.encode(b"m", b"k", b"v" * (n - KEY_OVERHEAD_BYTES))],
-    ),
+    ("entry_size_bytes_max", 200, lambda n: [Maps.put.encode(b"m", b"k", b"v" * (n - PUT_OVERHEAD_BYTES))]),
+    ("state_size_bytes_max", 1000, lambda n: [Maps.put.encode(b"m", b"k", b"v" * (n - KEY_OVERHEAD_BYTES))]),
     ("maps_max", 3, lambda n: [Maps.put.encode(b"%d" % i, b"k", b"v") for i in range(n)]),
     ("update_pairs_max", 3, lambda n: [Maps.update.encode(b"m", {b"%d" % i: b"" for i in range(n)})]),
     ("acquisitions_max", 3, lambda n: [Locks.acquire.encode(b"%d" % i) for i in range(n)]),
@@ -64,20 +56,14 @@ REFUSED: list[tuple[str, int, Needs]] = [
     (
         "tx_participants_max",
         3,
-        lambda n: [
-            Transactions.decide.encode(bytes(16), participants=[("db", "a", b"%d" % i) for i in range(n)])
-        ],
+        lambda n: [Transactions.decide.encode(bytes(16), participants=[("db", "a", b"%d" % i) for i in range(n)])],
     ),
     ("tx_conditions_max", 3, lambda n: [Transactions.decide.encode(b"", conditions=[MAP_IS_EMPTY] * n)]),
     ("tx_conditions_max", 3, lambda n: [Transactions.decide.encode(b"", guards=[(b"lock", 1)] * n)]),
     ("tx_writes_max", 3, lambda n: [Transactions.decide.encode(b"", writes=[NO_WRITE] * n)]),
     ("tx_writes_max", 3, lambda n: [Transactions.decide.encode(b"", otherwise=[NO_WRITE] * n)]),
     ("tx_writes_max", 3, lambda n: [Transactions.forget.encode([(bytes(16), b"x")] * n)]),
-    (
-        "session_keys_max",
-        3,
-        lambda n: [Maps.put_expiring.encode(b"m", b"%d" % i, b"", None, True) for i in range(n)],
-    ),
+    ("session_keys_max", 3, lambda n: [Maps.put_expiring.encode(b"m", b"%d" % i, b"", None, True) for i in range(n)]),
     ("counters_max", 3, lambda n: [Counters.add.encode(b"%d" % i) for i in range(n)]),
     ("append_events_max", 3, lambda n: [Streams.append.encode(b"s", ANY, [EVENT] * n)]),
     (

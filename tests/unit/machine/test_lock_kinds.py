@@ -40,9 +40,7 @@ class Modelled(Driver):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_random_commands_agree_with_the_model_and_with_snapshots(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_random_commands_agree_with_the_model_and_with_snapshots(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """An open snapshot stays as it was. A machine that is restored from it comes to the same state."""
     monkeypatch.setattr(_LockTable, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves
     chance, driver, names = random.Random(seed), Modelled(), [b"a", b"b", b"c", b"d"]
@@ -142,14 +140,7 @@ def test_a_dead_holder_blocks_for_its_delay_and_guards_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
-    [
-        {"locks": []},
-        {"locks": [b"a", b"a"]},
-        {"permits": 0},
-        {"delay_ms": 1 << 40},
-    ],
-    ids=str,
+    "wrong", [{"locks": []}, {"locks": [b"a", b"a"]}, {"permits": 0}, {"delay_ms": 1 << 40}], ids=str
 )
 def test_impossible_terms_are_refused_before_append_and_when_applied(wrong: dict[str, Any]) -> None:
     driver, session = ready()
@@ -166,9 +157,7 @@ def test_a_snapshot_has_a_break_until_the_holder_confirms() -> None:
     assert restored.unconfirmed_breaks(holder) == [LockBroken(holder, 1, 1)]
 
 
-@pytest.mark.parametrize(
-    "end", [Locks.release.encode(b"a", 1), Sessions.close.encode()], ids=["confirms", "closes"]
-)
+@pytest.mark.parametrize("end", [Locks.release.encode(b"a", 1), Sessions.close.encode()], ids=["confirms", "closes"])
 def test_a_snapshot_has_a_forced_break_for_each_holder_until_it_leaves(end: bytes) -> None:
     driver = Driver()
     first, second = driver.open(), driver.open()
@@ -177,9 +166,6 @@ def test_a_snapshot_has_a_forced_break_for_each_holder_until_it_leaves(end: byte
     driver.run(driver.open(), Locks.seize.encode(b"a"))
     driver.run(first, end)
     restored = restore(snapshot(driver.machine)).kind(Locks)
-    assert (restored.unconfirmed_breaks(first), restored.unconfirmed_breaks(second)) == (
-        [],
-        [LockBroken(second, 1, 2)],
-    )
+    assert (restored.unconfirmed_breaks(first), restored.unconfirmed_breaks(second)) == ([], [LockBroken(second, 1, 2)])
     driver.run(second, end)
     assert restore(snapshot(driver.machine)).kind(Locks).seized == []

@@ -160,11 +160,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     driver.run(waiter, ACQUIRE)
     applied = driver.apply(operator, Locks.seize.encode(LOCK))
     assert commands.decode_reply(applied.reply) == [True, 1]
-    assert (
-        LockBroken(holder, 1, 1),
-        LockWithdrawn(holder, 1),
-        LockGranted(waiter, 1, LOCK, 2),
-    ) == applied.effects
+    assert (LockBroken(holder, 1, 1), LockWithdrawn(holder, 1), LockGranted(waiter, 1, LOCK, 2)) == applied.effects
     assert driver.run(holder, Locks.release.encode(LOCK, 1)) == ["none"]
     assert driver.run(operator, Locks.seize.encode(b"free")) == [False, 0]
     driver.machine.check_invariants()
@@ -262,12 +258,7 @@ def test_locks_are_listed_page_by_page() -> None:
         after = page[-1][0]
     assert sorted(names) == sorted(row[0] for row in rows)
     assert [[names[3], first, "one", 4, 1000, "holding", 1]] == [row for row in rows if row[0] == names[3]]
-    assert [[first, "one", 4, 1000, "holding"], [[second, "two"]], 1] == driver.ask(
-        Locks.info.encode(names[3])
-    )
+    assert [[first, "one", 4, 1000, "holding"], [[second, "two"]], 1] == driver.ask(Locks.info.encode(names[3]))
     driver.run(second, Locks.claim.encode([b"has only a waiter", names[3]]))
     driver.run(second, Locks.acquire.encode(b"held"))
-    assert driver.ask(Locks.listing.encode(None, 1)) == [
-        [[b"held", second, "two", 26, 1000, "holding", 0]],
-        True,
-    ]
+    assert driver.ask(Locks.listing.encode(None, 1)) == [[[b"held", second, "two", 26, 1000, "holding", 0]], True]

@@ -102,9 +102,7 @@ class Model(RuleBasedStateMachine):
     @rule(pick=st.integers(0, 20))
     def clear(self, pick: int) -> None:
         assert [len(self.map), self.driver.index + 1] == self.run(pick, Maps.clear.encode(b"m"))
-        self.situations.note(
-            "a map ends before a snapshot has read it", self.is_snapshot_unread and bool(self.map)
-        )
+        self.situations.note("a map ends before a snapshot has read it", self.is_snapshot_unread and bool(self.map))
         self.map.clear()
 
     @precondition(lambda self: self.sessions)
@@ -230,9 +228,7 @@ class Model(RuleBasedStateMachine):
             self.source.close()
             self.source = None
         assert old.digest() == self.driver.machine.digest()
-        self.situations.note(
-            "a machine is restored while sessions wait", any(len(q) > 1 for q in self.locks.values())
-        )
+        self.situations.note("a machine is restored while sessions wait", any(len(q) > 1 for q in self.locks.values()))
 
     @invariant()
     def agrees(self) -> None:
@@ -326,9 +322,7 @@ def test_garbage_in_the_log_is_a_reply_everywhere_and_changes_nothing() -> None:
         where = session if rng.random() < 0.8 else 0
         before = _content(driver.machine)
         try:
-            applied = driver.apply(
-                where, operation, acknowledged=max(0, driver.sequences[session] - 3) if where else 0
-            )
+            applied = driver.apply(where, operation, acknowledged=max(0, driver.sequences[session] - 3) if where else 0)
         except UnknownCommand:
             stopped += 1
             driver.index -= 1
@@ -352,10 +346,7 @@ def _content(machine: Machine) -> object:
     return (
         [session[:2] for session in machine.sessions.live()],
         [
-            (
-                [getattr(kind, name) for name in kind.FIELDS],
-                [_items(table) for table in kind.tables().values()],
-            )
+            ([getattr(kind, name) for name in kind.FIELDS], [_items(table) for table in kind.tables().values()])
             for kind in map(machine.kind, KINDS)
             if not isinstance(kind, Sessions)
         ],

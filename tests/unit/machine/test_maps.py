@@ -22,9 +22,7 @@ def content(driver: Driver, name: bytes = M, page_bytes: int = 1 << 20) -> dict[
     revision, start = None, b""
     more = True
     while more:
-        revision, more, flat = driver.ask(
-            Maps.scan.encode(name, start, limit_bytes=page_bytes, revision=revision)
-        )
+        revision, more, flat = driver.ask(Maps.scan.encode(name, start, limit_bytes=page_bytes, revision=revision))
         found.update(zip(flat[::2], flat[1::2], strict=True))
         start = flat[-2] + b"\0" if flat else b""
     assert sorted(found) == list(found)
@@ -198,9 +196,7 @@ def test_iteration_is_at_one_revision_whatever_happens_meanwhile(change: str) ->
     while driver.machine.free_slice():
         pass
     while more:
-        again, more, page = driver.ask(
-            Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision)
-        )
+        again, more, page = driver.ask(Maps.scan.encode(M, flat[-2] + b"\0", limit_bytes=70, revision=revision))
         assert revision == again
         flat += page
     assert dict(numbered(100)) == dict(zip(flat[::2], flat[1::2], strict=True))
@@ -219,7 +215,9 @@ def test_a_page_asked_for_twice_is_the_same() -> None:
 
 
 def test_iteration_over_a_forgotten_revision_is_refused() -> None:
-    """A page at a revision that neither a cursor nor the history keeps is an error, never a mixture of two revisions."""
+    """
+    A page at a revision that neither a cursor nor the history keeps is an error, never a mixture of two revisions.
+    """
     driver, session = ready(history_changes_max=0)
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     revision, _, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))

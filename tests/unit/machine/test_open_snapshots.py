@@ -33,7 +33,8 @@ class PopulatedMachine(Driver):
     """A machine with a record for every command to change. Its log is always the same."""
 
     def __init__(self) -> None:
-        # The limits leave room for one more transaction of each sort; the next one drops the oldest. Changes are old at once.
+        # The limits leave room for one more transaction of each sort; the next one drops the oldest. Changes are old at
+        # once.
         super().__init__(Limits(tx_outcomes_max=3, tx_finished_max=1, history_age_ms_max=0))
         self.now_ms = 1_000_000
         self.holder, self.waiter, self.last_waiter, self.quiet = [self.open(name, TTL_MS) for name in "hwlq"]
@@ -81,10 +82,7 @@ SITUATIONS: dict[str, Situation] = {
     "a session closes that holds, waits and hosts": lambda s: (s.holder, Sessions.close.encode()),
     "a session expires that holds, waits and hosts": lambda s: (0, Sessions.expire.encode([s.holder])),
     "a session expires that waits in the middle": lambda s: (0, Sessions.expire.encode([s.waiter])),
-    "a session expires with all that wait": lambda s: (
-        0,
-        Sessions.expire.encode([s.holder, s.waiter, s.last_waiter]),
-    ),
+    "a session expires with all that wait": lambda s: (0, Sessions.expire.encode([s.holder, s.waiter, s.last_waiter])),
     "the time left of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
     "the time left of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
     "a member is to leave": lambda s: (s.quiet, MemberRegistry.request.encode((), ["b"], (), ())),
@@ -111,10 +109,7 @@ SITUATIONS: dict[str, Situation] = {
     "the last key of a map is popped": lambda s: (s.quiet, Maps.pop.encode(b"single", b"k")),
     "any key is popped": lambda s: (s.quiet, Maps.popitem.encode(b"many")),
     "the last key, whichever it is, is popped": lambda s: (s.quiet, Maps.popitem.encode(b"single")),
-    "many keys are updated": lambda s: (
-        s.quiet,
-        Maps.update.encode(b"many", {b"%d" % n: b"u" for n in range(3, 9)}),
-    ),
+    "many keys are updated": lambda s: (s.quiet, Maps.update.encode(b"many", {b"%d" % n: b"u" for n in range(3, 9)})),
     "a map is cleared": lambda s: (s.quiet, Maps.clear.encode(b"many")),
     "a key is swapped": lambda s: (s.quiet, Maps.compare_and_set.encode(b"many", b"2", b"v", b"w")),
     "the last key of a map is swapped for none": lambda s: (
@@ -148,10 +143,7 @@ SITUATIONS: dict[str, Situation] = {
     "a branch pins a lock": lambda s: (s.holder, Transactions.pin.encode(s.gtid(9), [X], [(b"door", 1)])),
     "a commit makes the log forget the oldest": lambda s: (s.quiet, Transactions.decide.encode(s.gtid(9))),
     "an abort makes the log forget the oldest": lambda s: (s.quiet, Transactions.resolve.encode(s.gtid(9))),
-    "one of two participants has obeyed": lambda s: (
-        s.quiet,
-        Transactions.forget.encode([(s.gtid(0), b"x")]),
-    ),
+    "one of two participants has obeyed": lambda s: (s.quiet, Transactions.forget.encode([(s.gtid(0), b"x")])),
     "all participants have obeyed": lambda s: (
         s.quiet,
         Transactions.forget.encode([(s.gtid(0), b"x"), (s.gtid(0), b"y"), (s.gtid(1), b"x")]),
@@ -160,10 +152,7 @@ SITUATIONS: dict[str, Situation] = {
         s.quiet,
         Transactions.heuristic.encode(s.gtid(1), b"x", "rolled back", "dba"),
     ),
-    "somebody has seen to that": lambda s: (
-        s.quiet,
-        Transactions.heuristic.encode(s.gtid(3), b"x", "", "dba"),
-    ),
+    "somebody has seen to that": lambda s: (s.quiet, Transactions.heuristic.encode(s.gtid(3), b"x", "", "dba")),
     "a shard catches up": lambda s: (s.quiet, Transactions.catch_up.encode(2_000_000)),
     "the horizon is moved": lambda s: (s.quiet, Transactions.skip.encode(1_000_002)),
     "a service is registered": lambda s: (s.quiet, Services.register.encode("stock", "host-2")),

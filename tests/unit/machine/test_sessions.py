@@ -70,8 +70,7 @@ def test_requests_may_arrive_out_of_order() -> None:
     assert driver.ask(Maps.size.encode(b"m")) == [4]
     assert driver.run(session, Maps.put.encode(b"m", b"k", b"v"), sequence=4, acknowledged=4) == [6]
     assert [
-        1 if driver.machine.sessions._live[session].replies.get(number) else None
-        for number in (2, 3, 4, 5, 9)
+        1 if driver.machine.sessions._live[session].replies.get(number) else None for number in (2, 3, 4, 5, 9)
     ] == [None, None, 1, 1, 1]
 
 

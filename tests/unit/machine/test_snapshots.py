@@ -59,9 +59,7 @@ def disturb(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
             IdWindows.lease.encode(ids, (41, 12, 3, 1, 1, 1), rng.randrange(1, 200)),
             IdWindows.renew.encode(ids, rng.randrange(8), rng.randrange(1, 50), 100),
             IdWindows.return_.encode(ids, rng.randrange(8), rng.randrange(1, 50), rng.randrange(4000)),
-            IdWindows.skip.encode(driver.now_ms + 10)
-            if rng.random() < 0.05
-            else Maps.put.encode(name, key, b"x"),
+            IdWindows.skip.encode(driver.now_ms + 10) if rng.random() < 0.05 else Maps.put.encode(name, key, b"x"),
             Transactions.decide.encode(
                 gtid,
                 driver.now_ms + rng.randrange(-1, 9),
@@ -187,7 +185,11 @@ def test_a_restore_replaces_the_state_in_one_step() -> None:
 
 
 def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
-    """A cut one is refused. A changed bit may pass: storage and wire have the checksums. But it causes no other error."""
+    """
+    A cut one is refused.
+
+    A changed bit may pass: storage and wire have the checksums. But it causes no other error.
+    """
     data = snapshot(populated(1).machine)
     good = snapshot(Driver().machine)
     machine = populated(2).machine
@@ -227,11 +229,7 @@ def test_a_snapshot_of_a_newer_format_is_refused_with_the_remedy() -> None:
     [
         [pack_block(Block.KIND, "Locks", {})],
         [pack_block(Block.END, 0)],
-        [
-            pack_block(Block.HEADER, 1, 2, 0, []),
-            pack_block(Block.TABLE, "table", []),
-            pack_block(Block.END, 2),
-        ],
+        [pack_block(Block.HEADER, 1, 2, 0, []), pack_block(Block.TABLE, "table", []), pack_block(Block.END, 2)],
         [snapshot(Machine())[len(PREAMBLE) :], pack_block(Block.END, 0)],
         [b"\xff\xff\xff\xff"],
         [b"\x00\x00\x00\x02" + encode([99])],

@@ -122,7 +122,11 @@ def test_a_deleted_stream_is_hidden_and_its_versions_go_on() -> None:
 
 
 def test_any_page_of_a_long_stream_is_found() -> None:
-    """Compare random pages with a list. Events of another stream lie between, and the oldest ones are deleted or dropped."""
+    """
+    Compare random pages with a list.
+
+    Events of another stream lie between, and the oldest ones are deleted or dropped.
+    """
     rng = random.Random(3)
     shop = Shop()
     shop.add(count=40)
@@ -146,10 +150,7 @@ def test_any_page_of_a_long_stream_is_found() -> None:
                     assert caught.value.oldest == min(versions, default=last + 1)
                 else:
                     page = [version for version in order[:limit] if version in versions]
-                    assert shop.read(ORDER, after, before, is_backward, limit) == (
-                        page,
-                        len(order) > len(page),
-                    )
+                    assert shop.read(ORDER, after, before, is_backward, limit) == (page, len(order) > len(page))
 
 
 def _all(shop: Shop) -> list[bytes]:
@@ -194,9 +195,7 @@ def test_pages_end_at_a_number_of_events_and_of_bytes() -> None:
     assert shop.read(b"large", limit_bytes=5000) == ([1, 2, 3, 4], True)
     assert shop.read(b"large", limit_bytes=0) == ([1], True)
     assert shop.read(b"large", is_backward=True, limit_bytes=5000) == ([20, 19, 18, 17], True)
-    assert shop.feed(PAGE_EVENTS_MAX + 1, limit_bytes=5000)[1] == [
-        PAGE_EVENTS_MAX + place for place in (2, 3, 4, 5)
-    ]
+    assert shop.feed(PAGE_EVENTS_MAX + 1, limit_bytes=5000)[1] == [PAGE_EVENTS_MAX + place for place in (2, 3, 4, 5)]
 
 
 def test_a_feed_has_a_category_and_types() -> None:

@@ -67,26 +67,12 @@ def test_a_transaction_is_committed_with_all_its_writes_at_one_revision() -> Non
         Maps.put_key.part(b"n", b"gone", b""),
         Maps.delete_key.part(b"n", b"gone"),
     ]
-    assert decide(driver, session, gtid, participants=[X, Y], writes=writes) == [
-        COMMITTED,
-        "",
-        driver.index,
-        0,
-        -1,
-    ]
+    assert decide(driver, session, gtid, participants=[X, Y], writes=writes) == [COMMITTED, "", driver.index, 0, -1]
     assert (content(driver), content(driver, b"n")) == ({b"k": b"v"}, {b"k": b"last"})
     for name in (b"m", b"n"):
         value = driver.ask(Maps.get_versioned.encode(name, b"k"))
         assert value[1:] == [driver.index, driver.index, 1, driver.index]
-    assert state(driver, gtid) == [
-        COMMITTED,
-        "",
-        driver.index,
-        True,
-        START_MS,
-        [list(X), list(Y)],
-        [],
-    ]
+    assert state(driver, gtid) == [COMMITTED, "", driver.index, True, START_MS, [list(X), list(Y)], []]
     driver.machine.check_invariants()
 
 
@@ -157,13 +143,8 @@ def test_a_guard_that_does_not_hold_aborts() -> None:
     driver, session = ready()
     _, token, _ = driver.run(session, Locks.acquire.encode(b"lock"))
     writes = [Maps.put_key.part(b"m", b"k", b"v")]
-    assert decide(driver, session, minted(), guards=[(b"lock", token + 1)], writes=writes)[:2] == [
-        ABORTED,
-        "lock-lost",
-    ]
-    assert (
-        decide(driver, session, b"", guards=[(b"lock", token), (b"none", 1)], writes=writes)[1] == "lock-lost"
-    )
+    assert decide(driver, session, minted(), guards=[(b"lock", token + 1)], writes=writes)[:2] == [ABORTED, "lock-lost"]
+    assert decide(driver, session, b"", guards=[(b"lock", token), (b"none", 1)], writes=writes)[1] == "lock-lost"
     assert content(driver) == {}
     assert decide(driver, session, b"", guards=[(b"lock", token)], writes=writes)[0] == COMMITTED
 
@@ -178,14 +159,10 @@ def test_locks_are_released_by_the_decision_itself() -> None:
     driver.run(other, Locks.acquire.encode(b"theirs"))
     acquisitions = [(b"mine", mine), (b"theirs", driver.last(other)), (b"none", 1)]
     releases = [Locks.give_back.part(*acquisition) for acquisition in acquisitions]
-    applied = driver.apply(
-        session, Transactions.decide.encode(minted(), guards=[(b"mine", token)], writes=releases)
-    )
+    applied = driver.apply(session, Transactions.decide.encode(minted(), guards=[(b"mine", token)], writes=releases))
     assert list(applied.effects) == [LockGranted(other, 1, b"mine", token + 2)]
     assert driver.ask(Locks.info.encode(b"theirs"))[0][0] == other
-    again = driver.apply(
-        session, Transactions.decide.encode(minted(), writes=[Locks.give_back.part(b"theirs", 2)])
-    )
+    again = driver.apply(session, Transactions.decide.encode(minted(), writes=[Locks.give_back.part(b"theirs", 2)]))
     assert again.effects == ()
 
 
@@ -428,9 +405,7 @@ def test_names_of_participants_count_as_well() -> None:
 
 
 @pytest.mark.parametrize("how", [(b"", [X]), (minted(), [X, ("other", "b", X[2])])])
-def test_participants_need_a_transaction_and_branches_names_of_their_own(
-    how: tuple[bytes, list[Any]],
-) -> None:
+def test_participants_need_a_transaction_and_branches_names_of_their_own(how: tuple[bytes, list[Any]]) -> None:
     """Participants without a gtid or with equal branch names are refused before append and when applied."""
     driver, session = ready()
     operation = Transactions.decide.encode(how[0], participants=how[1])
@@ -449,12 +424,7 @@ def parts(**changed: Any) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "operation",
-    [
-        parts(conditions=[[999, b"m", b"k", 1]]),
-        parts(writes=[[999, b"m", b"k"]]),
-        parts(otherwise=[[999]]),
-    ],
+    "operation", [parts(conditions=[[999, b"m", b"k", 1]]), parts(writes=[[999, b"m", b"k"]]), parts(otherwise=[[999]])]
 )
 def test_parts_of_a_newer_version_stop_the_node(operation: bytes) -> None:
     """A member that skipped an unknown condition or write would differ from members that know it."""
@@ -506,9 +476,7 @@ def test_participants_are_forgotten_one_by_one() -> None:
     driver, session = ready()
     gtid = minted()
     decide(driver, session, gtid, participants=[X, Y])
-    assert driver.run(
-        session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"none"), (minted(5), b"x")])
-    ) == [1]
+    assert driver.run(session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"none"), (minted(5), b"x")])) == [1]
     assert state(driver, gtid)[5] == [list(Y)]
     assert driver.run(session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"y"), (gtid, b"y")])) == [1]
     assert state(driver, gtid)[:2] == [COMMITTED, ""]
@@ -670,10 +638,7 @@ def test_a_heuristic_is_kept_for_people_and_no_longer_pending() -> None:
     assert driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "dba")) == [False]
     assert driver.run(session, Transactions.heuristic.encode(minted(7), b"z", "committed", "dba")) == [False]
     assert state(driver, gtid)[5:] == [[list(Y)], [[b"x", "hazard", "dba", START_MS]]]
-    rows = [
-        [minted(7), b"z", "committed", "dba", START_MS],
-        [gtid, b"x", "hazard", "dba", START_MS],
-    ]
+    rows = [[minted(7), b"z", "committed", "dba", START_MS], [gtid, b"x", "hazard", "dba", START_MS]]
     assert driver.ask(Transactions.heuristics_listing.encode()) == [rows, False]
     assert driver.ask(Transactions.heuristics_listing.encode(limit=1)) == [rows[:1], True]
     assert driver.ask(Transactions.heuristics_listing.encode((minted(7), b"z"))) == [rows[1:], False]

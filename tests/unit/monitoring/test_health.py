@@ -31,10 +31,7 @@ WELL = {
         ({"quotas": {"maps_max": [95, 100], "counters_max": [80, 100]}}, "95 % of maps_max (100) are used"),
         ({"transactions": {"pending_oldest_ms": 61_000}}, "unfinished for 61 s"),
         ({"transactions": {"heuristics": 1}}, "ended by hand"),
-        (
-            {"members": {**MEMBERS, "b": {"endpoint": "tcp://b:1", "is_up": False}}},
-            "a: cannot reach b at tcp://b:1",
-        ),
+        ({"members": {**MEMBERS, "b": {"endpoint": "tcp://b:1", "is_up": False}}}, "a: cannot reach b at tcp://b:1"),
     ],
 )
 def test_a_problem_is_named(changes: dict[str, Any], words: str) -> None:

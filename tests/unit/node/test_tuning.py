@@ -134,9 +134,7 @@ def test_a_follower_applies_so_many_entries_at_once() -> None:
 def test_a_snapshot_is_taken_after_so_much_log(is_by_size: bool) -> None:
     """A snapshot is taken exactly when the log has reached its limit in entries or bytes."""
     entry_size_bytes = len(commands.pack_entry(0, 0, 0, 0, put())) + ENTRY_OVERHEAD_BYTES
-    tuning = (
-        Tuning(snapshot_log_size_bytes=3 * entry_size_bytes) if is_by_size else Tuning(snapshot_entries=3)
-    )
+    tuning = Tuning(snapshot_log_size_bytes=3 * entry_size_bytes) if is_by_size else Tuning(snapshot_entries=3)
     leader = Leader(tuning)
     taken: list[int] = []
 

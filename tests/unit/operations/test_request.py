@@ -114,9 +114,7 @@ def test_a_thread_joins_the_request_of_another(engine: Scripted) -> None:
     """A joined request is not sent again. The wait ends with the request, or at the deadline."""
     waiting: SimpleQueue[Request] = SimpleQueue()
     results: list[str] = []
-    thread = threading.Thread(
-        target=lambda: results.append(run(engine, join(waiting, monotonic_ms() + 60_000)))
-    )
+    thread = threading.Thread(target=lambda: results.append(run(engine, join(waiting, monotonic_ms() + 60_000))))
     thread.start()
     request = waiting.get(timeout=30)
     request.reply = b""
@@ -162,9 +160,7 @@ def test_a_pause_ends_by_itself(engine: Scripted) -> None:
     assert engine.requests == []
 
 
-def test_an_interrupted_pause_lets_the_operation_clean_up(
-    engine: Scripted, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_interrupted_pause_lets_the_operation_clean_up(engine: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C or a cancellation reaches the operation first and is raised when its clean-up has ended."""
     seen: list[str] = []
 
@@ -217,9 +213,7 @@ HOWS = pytest.mark.parametrize("how", ["thread", "task"])
 @HOWS
 def test_together_returns_all_outcomes_in_order(how: str) -> None:
     """`Together` returns the outcomes of requests and of I/O in order, failures included."""
-    outcomes = on(
-        Answering(), how, several([ask(b"a"), Do(lambda: 7), ask(b"bad"), Do(boom), Do(threading.get_ident)])
-    )
+    outcomes = on(Answering(), how, several([ask(b"a"), Do(lambda: 7), ask(b"bad"), Do(boom), Do(threading.get_ident)]))
     assert [outcomes[0], outcomes[1]] == [Success(b"A"), Success(7)]
     assert isinstance(outcomes[2], Failure)
     assert isinstance(outcomes[2].error, NoQuorum)

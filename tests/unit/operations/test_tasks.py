@@ -40,9 +40,7 @@ def stall(request: Request) -> None:
 
 
 @pytest.mark.parametrize("submit", [answer, stall])
-def test_a_closed_event_loop_is_freed(
-    submit: Callable[[Request], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_closed_event_loop_is_freed(submit: Callable[[Request], None], monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop is freed even if it was closed right after its last request."""
     monkeypatch.setattr(tasks, "WATCH_SECONDS", 0.0)
     node = Node(submit)

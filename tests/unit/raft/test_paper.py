@@ -109,17 +109,11 @@ def test_a_candidate_votes_for_itself_and_asks_all_others() -> None:
     node = make_node("a", ABC, term=1)
     node.tick(300)
     requests = drain(node)
-    assert [(to, m.is_pre_vote) for to, m in requests if isinstance(m, RequestVote)] == [
-        ("b", True),
-        ("c", True),
-    ]
+    assert [(to, m.is_pre_vote) for to, m in requests if isinstance(m, RequestVote)] == [("b", True), ("c", True)]
     assert node.term == 1
     node.step("c", VoteReply(2, 2, True, True))
     requests = drain(node)
-    assert [(to, m.is_pre_vote) for to, m in requests if isinstance(m, RequestVote)] == [
-        ("b", False),
-        ("c", False),
-    ]
+    assert [(to, m.is_pre_vote) for to, m in requests if isinstance(m, RequestVote)] == [("b", False), ("c", False)]
     assert (node.term, node.vote) == (2, "a")
 
 
@@ -151,9 +145,7 @@ def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
         (4, {"b": True}, Role.CANDIDATE),
     ],
 )
-def test_a_candidate_needs_a_majority_of_all_voters(
-    size: int, votes: dict[str, bool], expected: Role
-) -> None:
+def test_a_candidate_needs_a_majority_of_all_voters(size: int, votes: dict[str, bool], expected: Role) -> None:
     """§5.2: "A candidate wins an election if it receives votes from a majority of the servers"."""
     names = "abcde"[:size]
     node = make_node("a", names)
@@ -359,9 +351,7 @@ def test_an_answer_leaves_after_the_entries_are_durable() -> None:
     node.step("a", AppendEntries(1, 0, 0, 0, 0, tuple(log_of(1))))
     ready = node.ready()
     assert (ready.messages, len(ready.entries)) == ([], 1)
-    assert [(to, m.match_index) for to, m in node.persisted(ready) if isinstance(m, AppendReply)] == [
-        ("a", 1)
-    ]
+    assert [(to, m.match_index) for to, m in node.persisted(ready) if isinstance(m, AppendReply)] == [("a", 1)]
 
 
 def test_a_heartbeat_commits_only_what_the_follower_is_known_to_match() -> None:

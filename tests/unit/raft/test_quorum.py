@@ -32,9 +32,7 @@ def quorums(configuration: Configuration) -> list[set[str]]:
 
 
 @given(configurations, st.dictionaries(st.sampled_from(NAMES), st.integers(0, 9)))
-def test_a_value_is_reached_when_some_quorum_has_it(
-    configuration: Configuration, values: dict[str, int]
-) -> None:
+def test_a_value_is_reached_when_some_quorum_has_it(configuration: Configuration, values: dict[str, int]) -> None:
     """The tracker finds the best minimum over all quorums."""
     expected = max([min(values.get(n, 0) for n in quorum) for quorum in quorums(configuration)], default=0)
     tracker = ProgressTracker()

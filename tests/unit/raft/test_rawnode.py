@@ -180,13 +180,7 @@ def test_messages_are_bounded_in_entries_and_bytes() -> None:
     for size in (10, 10, 10, 10, 500, 150, 150):
         node.propose(b"x" * size)
     sent = appends(drain(node), "b")
-    assert [[len(entry.data) for entry in m.entries] for m in sent] == [
-        [10, 10, 10],
-        [10],
-        [500],
-        [150],
-        [150],
-    ]
+    assert [[len(entry.data) for entry in m.entries] for m in sent] == [[10, 10, 10], [10], [500], [150], [150]]
 
 
 def test_the_window_is_bounded_in_messages_and_bytes() -> None:
@@ -597,9 +591,7 @@ def test_refused_answers_of_strangers_do_not_depose_a_leader() -> None:
 
 numbers = st.integers(-2, 6)
 booleans = st.booleans()
-entries = st.lists(
-    st.builds(Entry, numbers, numbers, st.integers(0, 4), st.sampled_from([b"", b"x"])), max_size=3
-)
+entries = st.lists(st.builds(Entry, numbers, numbers, st.integers(0, 4), st.sampled_from([b"", b"x"])), max_size=3)
 metas = st.builds(SnapshotMeta, numbers, numbers, st.just(Configuration(ABC)))
 any_message = st.one_of(
     st.builds(RequestVote, numbers, numbers, numbers, booleans, booleans),
@@ -654,9 +646,7 @@ def test_what_a_follower_has_lost_is_not_counted_and_is_sent_again() -> None:
     node.step("c", acknowledged)
     sent = drain(node)
     assert node.commit_index < first + 1
-    assert [
-        message.prev_index for to, message in sent if to == "b" and isinstance(message, AppendEntries)
-    ] == [first]
+    assert [message.prev_index for to, message in sent if to == "b" and isinstance(message, AppendEntries)] == [first]
     node.step("b", acknowledged)
     drain(node)
     assert node.commit_index == first + 1
@@ -679,9 +669,7 @@ def test_a_follower_that_wants_commits_hears_of_them_at_once() -> None:
     entry = node.propose(b"x")
     drain(node)
     for follower, wants in (("b", True), ("c", False)):
-        reply = AppendReply(
-            node.term, 0, True, entry.index, entry.index, node.term, entry.index, wants_commits=wants
-        )
+        reply = AppendReply(node.term, 0, True, entry.index, entry.index, node.term, entry.index, wants_commits=wants)
         node.step(follower, reply)
     assert drain(node) == [("b", Heartbeat(node.term, entry.index, 0, wants_answer=False))]
 

@@ -21,9 +21,7 @@ SEGMENT_2 = f"{DIRECTORY}/0000000000000002.log"
 IDENTITY = f"{DIRECTORY}/identity"
 
 
-def make_log(
-    batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bool = False, **options: int
-) -> Driver:
+def make_log(batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bool = False, **options: int) -> Driver:
     """Make a log of synced batches. Without `is_closed` it ends as after a crash."""
     driver = Driver(SimulatedFileSystem(), Random(0), **options)
     driver.open()
@@ -148,11 +146,7 @@ def test_a_segment_that_was_cut_short_anywhere_is_corruption() -> None:
     driver = make_log()
     for path in (SEGMENT_1, SEGMENT_2):
         content = driver.fs.content(path)
-        for size in {
-            *range(0, len(content), 7),
-            *(end for _, end in batch_bounds(driver.fs)),
-            len(content) - 1,
-        }:
+        for size in {*range(0, len(content), 7), *(end for _, end in batch_bounds(driver.fs)), len(content) - 1}:
             fs = driver.fs.clone()
             fs.damage(path, content[:size])
             assert_corrupt_and_untouched(fs)
@@ -199,7 +193,11 @@ def test_damage_before_a_torn_write_is_corruption() -> None:
 
 
 def test_a_torn_write_that_contains_copies_of_batches_is_still_cut() -> None:
-    """An application may store a copy of the log in the log. Such a copy does not prove that a later batch was written."""
+    """
+    An application may store a copy of the log in the log.
+
+    Such a copy does not prove that a later batch was written.
+    """
     driver = make_log(3)
     quoted = driver.fs.content(SEGMENT_1)[SEGMENT_HEADER_SIZE:].rstrip(b"\0")
     quoted += bytes(-len(quoted) % 8)

@@ -47,9 +47,7 @@ def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Pat
     fs = SimulatedFileSystem()
     script(Driver(fs, Random(0)))
     script(Driver(PosixFileSystem(), Random(0), directory=tmp_path))  # type: ignore[arg-type]  # no crashes here
-    real = {
-        f"{DIRECTORY}/{path.name}": path.read_bytes() for path in tmp_path.iterdir() if path.name != "lock"
-    }
+    real = {f"{DIRECTORY}/{path.name}": path.read_bytes() for path in tmp_path.iterdir() if path.name != "lock"}
     assert real == {path: fs.content(path) for path in fs.paths()}
     logs = [path for path in fs.paths() if path.endswith(".log")]
     assert len(logs) >= 2
@@ -79,7 +77,11 @@ def test_a_crash_before_any_effect_loses_nothing_acknowledged() -> None:
 
 @pytest.mark.slow
 def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged() -> None:
-    """The process has left its writes in the page cache. Recovery must sync them before it removes or returns anything."""
+    """
+    The process has left its writes in the page cache.
+
+    Recovery must sync them before it removes or returns anything.
+    """
     for crash_at, driver in enumerate(crashed_runs()):
         for opening in count():
             survivor = driver.clone(Random(crash_at * 100 + opening))
@@ -100,7 +102,11 @@ def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged
     "operation", ["allocate", "pwrite", "datasync", "create", "sync_directory", "rename", "unlink"]
 )
 def test_a_failure_of_any_effect_is_final_and_loses_nothing_acknowledged(operation: str) -> None:
-    """Fail the nth call of each kind. The storage refuses all later calls; the next process finds all acknowledged data."""
+    """
+    Fail the nth call of each kind.
+
+    The storage refuses all later calls; the next process finds all acknowledged data.
+    """
     total = SimulatedFileSystem()
     script(Driver(total, Random(0)))
     for skip in range(total.counts[operation]):
@@ -143,7 +149,11 @@ def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation
 
 
 def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> None:
-    """The second start sees zeros, but the disk still has the torn write. In a finished segment it would look like damage."""
+    """
+    The second start sees zeros, but the disk still has the torn write.
+
+    In a finished segment it would look like damage.
+    """
     driver, offset, data = _last_write(600, 5)
     fs = driver.fs
     fs.crash_with(lambda change: [PendingChange(offset, data[:-1])] * (change.data == data), lambda: True)
@@ -159,17 +169,7 @@ def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> No
 
 @pytest.mark.parametrize(
     "operation",
-    [
-        "make_directory",
-        "lock",
-        "allocate",
-        "pwrite",
-        "datasync",
-        "create",
-        "sync_directory",
-        "rename",
-        "unlink",
-    ],
+    ["make_directory", "lock", "allocate", "pwrite", "datasync", "create", "sync_directory", "rename", "unlink"],
 )
 @pytest.mark.slow
 def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> None:

@@ -259,7 +259,11 @@ def _fail_and_close(tmp_path: Path, operation: str, error: int, patch: pytest.Mo
 
 
 def test_an_interrupted_write_ends_the_storage_but_not_the_directory() -> None:
-    """An exception during a write (from a signal handler, say) may leave half a batch. Nothing may be written over it."""
+    """
+    An exception during a write (from a signal handler, say) may leave half a batch.
+
+    Nothing may be written over it.
+    """
     fs = SimulatedFileSystem()
     storage = make_storage(fs)
     storage.open()
@@ -296,9 +300,7 @@ def test_a_batch_takes_one_write_and_one_sync() -> None:
     storage.open()
     storage.write([Persist(0, None, make_entries(1, 1))])
     before = fs.counts.copy()
-    storage.write(
-        [Persist(group, HardState(3, "a"), make_entries(2 - min(group, 1), 50)) for group in range(5)]
-    )
+    storage.write([Persist(group, HardState(3, "a"), make_entries(2 - min(group, 1), 50)) for group in range(5)])
     assert fs.counts - before == {"pwrite": 1, "datasync": 1}
 
 
@@ -309,12 +311,7 @@ def test_a_batch_larger_than_a_segment_gets_its_own_segment() -> None:
     for index in range(1, 5):
         storage.write([Persist(0, None, make_entries(index, index, 1, 20_000 if index % 2 else 100))])
     lose_unsynced(fs)
-    assert [len(entry.data) for entry in make_storage(fs).open().groups[0].entries] == [
-        20_000,
-        100,
-        20_000,
-        100,
-    ]
+    assert [len(entry.data) for entry in make_storage(fs).open().groups[0].entries] == [20_000, 100, 20_000, 100]
 
 
 def test_all_file_descriptors_are_closed(tmp_path: Path) -> None:

@@ -108,7 +108,11 @@ def test_a_crash_before_any_effect_loses_no_event_of_a_snapshot() -> None:
 
 @pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
 def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation: str) -> None:
-    """Fail each fsync in turn. The next process can read events that the disk does not have, and must write them again."""
+    """
+    Fail each fsync in turn.
+
+    The next process can read events that the disk does not have, and must write them again.
+    """
     for skip in range(60):
         fs = SimulatedFileSystem()
         member = Member(fs, seed=1)

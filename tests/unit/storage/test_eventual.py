@@ -106,9 +106,7 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     with closing(open_file(first)) as file:
         file.load()
         file.write([(b"m", b"a", 1, b"1")], [], b"synced")
-        fs = SimulatedFileSystem.load(
-            {f"{second}/{path.name}": path.read_bytes() for path in first.iterdir()}
-        )
+        fs = SimulatedFileSystem.load({f"{second}/{path.name}": path.read_bytes() for path in first.iterdir()})
         file.write([(b"m", b"a", 2, b"2")], [], b"not synced")
         shutil.copytree(first, second)
         shutil.copytree(first, third)

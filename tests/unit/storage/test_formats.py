@@ -53,11 +53,7 @@ def write_directory(directory: str) -> None:
 
 def make(directory: str) -> SegmentStorage:
     return make_storage(
-        PosixFileSystem(),
-        directory,
-        new_disk_id=bytes(range(16)),
-        segment_size_bytes=5120,
-        fill_size_bytes=256,
+        PosixFileSystem(), directory, new_disk_id=bytes(range(16)), segment_size_bytes=5120, fill_size_bytes=256
     )
 
 

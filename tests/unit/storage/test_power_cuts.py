@@ -72,9 +72,7 @@ def _fates(changes: list[PendingChange], names: int) -> Iterator[Fate]:
 def _cut_power(fs: SimulatedFileSystem, fate: Fate) -> None:
     contents, names, is_reversed = fate
     next_content, next_name = iter(contents), iter(names)
-    fs.crash_with(
-        lambda change: next(next_content), lambda: next(next_name), list.reverse if is_reversed else None
-    )
+    fs.crash_with(lambda change: next(next_content), lambda: next(next_name), list.reverse if is_reversed else None)
 
 
 def _changes(fs: SimulatedFileSystem) -> tuple[list[PendingChange], int]:

@@ -131,9 +131,7 @@ def test_a_failure_prints_the_command_that_repeats_it(pytester: pytest.Pytester)
         ]
     )
     (command,) = {
-        line.split("Repeat it: pytest ")[1]
-        for line in result.outlines
-        if line.startswith("simulated with seed")
+        line.split("Repeat it: pytest ")[1] for line in result.outlines if line.startswith("simulated with seed")
     }
     node, option = command.split(" ")
     again = run(pytester, node.strip("'"), option)
@@ -187,10 +185,7 @@ def test_a_failure_of_the_simulated_code_fails_the_test(pytester: pytest.Pyteste
 
 
 def test_wrong_markers_are_errors(pytester: pytest.Pytester) -> None:
-    for marker, told in (
-        ("seeds=0", "seeds=...) must be at least 1"),
-        ("20", "takes only keyword"),
-    ):
+    for marker, told in (("seeds=0", "seeds=...) must be at least 1"), ("20", "takes only keyword")):
         pytester.makepyfile(
             f"""
             import pytest

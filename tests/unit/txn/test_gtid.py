@@ -29,9 +29,7 @@ BRANCHES |= st.builds(
 )
 
 
-@given(
-    times=st.lists(st.integers(0, 1 << 40), min_size=1, max_size=50), session=st.integers(1, (1 << 63) - 1)
-)
+@given(times=st.lists(st.integers(0, 1 << 40), min_size=1, max_size=50), session=st.integers(1, (1 << 63) - 1))
 def test_gtids_rise_even_if_the_estimated_time_falls(times: list[int], session: int) -> None:
     """They are unique, and their byte order is the order of minting."""
     minter = GtidMinter()
@@ -58,9 +56,7 @@ def test_a_time_beyond_the_layout_is_refused() -> None:
 
 
 @given(cluster=TAGS, other=TAGS, gtid=GTIDS, branch=BRANCHES)
-def test_names_go_through_a_database_and_back(
-    cluster: bytes, other: bytes, gtid: bytes, branch: BranchName
-) -> None:
+def test_names_go_through_a_database_and_back(cluster: bytes, other: bytes, gtid: bytes, branch: BranchName) -> None:
     """They fit, need no quoting, and another cluster does not take them for its own."""
     bqual = branch.pack()
     assert BranchName.unpack(bqual) == branch

@@ -77,9 +77,7 @@ class Crashing(MemoryJournal):
 
 @pytest.fixture(params=["memory", "sqlite"])
 def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MemoryJournal]:
-    with closing(
-        MemoryJournal() if request.param == "memory" else SqliteJournal(tmp_path / "a.db")
-    ) as journal:
+    with closing(MemoryJournal() if request.param == "memory" else SqliteJournal(tmp_path / "a.db")) as journal:
         yield journal
 
 
@@ -216,8 +214,8 @@ def test_a_reader_and_a_refusal_leave_no_record(journal: MemoryJournal) -> None:
 @pytest.mark.parametrize("commit", [True, False])
 def test_a_crash_at_any_write_loses_no_prepared_branch(crash_at: int, commit: bool) -> None:
     """
-    The process ends before some write. Each record that is left is reserved again at the start. Recovery finds it if it is
-    undecided, and it ends as decided.
+    The process ends before some write. Each record that is left is reserved again at the start. Recovery finds it if it
+    is undecided, and it ends as decided.
     """
     journal = Crashing(crash_at)
     sold: set[bytes] = set()
@@ -306,7 +304,9 @@ def test_a_reservation_is_released_if_the_journal_cannot_be_written(journal: Mem
 
 
 class Slow(Stock):
-    """During its commit, another thread looks for decided records, and a third one is told to commit the same branch."""
+    """
+    During its commit, another thread looks for decided records, and a third one is told to commit the same branch.
+    """
 
     resource: JournalResource
 

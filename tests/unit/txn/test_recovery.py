@@ -19,9 +19,7 @@ from coordlib.txn.transaction import State
 from tests.support.harnesses.commit import Choices, ModelBranch, ModelResource, World
 
 
-def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """The initiator stops right after the decision."""
     monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     world = World(Choices((), 0))
@@ -85,9 +83,7 @@ def test_a_branch_that_another_process_finished_is_no_heuristic() -> None:
     branch = ModelBranch(world, store, name.pack())
     branch.state = "prepared"
     listed = [(store.name, "n2", branch.bqual)]
-    world.apply(
-        world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=listed)
-    )
+    world.apply(world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=listed))
     world.apply(world.other, Transactions.forget.encode([(world.gtid, branch.bqual)]))
     recovered = world.run_safely(recover_gen(store, world.agent))
     assert (recovered.heuristics, recovered.rolled_back, recovered.in_doubt) == (0, 0, ())
@@ -115,9 +111,7 @@ def test_a_branch_that_cannot_be_finished_keeps_no_other_waiting() -> None:
     for _ in range(2):
         world.enlist(store).state = "prepared"
     participants = [(store.name, "n1", bqual) for bqual in store.branches]
-    world.apply(
-        world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=participants)
-    )
+    world.apply(world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=participants))
     recovered = world.run_safely(recover_gen(store, world.agent))
     assert (recovered.committed, len(recovered.in_doubt)) == (1, 1)
     assert recovered.in_doubt[0].branch.bqual == store.held
@@ -154,9 +148,7 @@ def test_an_operators_record_ends_a_branch_whose_outcome_is_lost(ending: Finish,
     world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
     if ending is Finish.HEURISTIC_COMMIT:
         world.outcome = TxStatus.COMMITTED  # the lost log had decided to commit
-    world.driver.run(
-        world.other, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people")
-    )
+    world.driver.run(world.other, Transactions.heuristic.encode(world.gtid, branches[0].bqual, ending.value, "people"))
     recovered = world.run_safely(recover_gen(world.stores[0], world.agent))
     assert (recovered.committed + recovered.rolled_back, len(recovered.in_doubt)) == (1, 1)
     assert [branch.state for branch in branches] == [state, "prepared"]
@@ -230,9 +222,7 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
     participants[0].read_vote(Success(branches[0].prepare()))
     branches[1].state = "read-only"
     prepared = participants[0].prepared
-    world.apply(
-        world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=prepared)
-    )
+    world.apply(world.session, Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=prepared))
     unfinished = Unfinished(world.gtid, None, participants)
     assert world.run_safely(complete_gen(unfinished, world.agent))
     assert [branch.state for branch in branches] == ["committed", "read-only"]
@@ -243,9 +233,7 @@ def test_a_running_callee_removes_its_own_finished_listener() -> None:
     """The caller may die before it reports the listener as finished, and other processes must leave it alone."""
     world = World(Choices((), 0))
     bqual = Listener(BranchName(LISTENERS.tag, b"n2", 1).pack(), world.session).bqual
-    world.apply(
-        world.session, Transactions.decide.encode(world.gtid, participants=[(LISTENERS.name, "n2", bqual)])
-    )
+    world.apply(world.session, Transactions.decide.encode(world.gtid, participants=[(LISTENERS.name, "n2", bqual)]))
     seen = {(world.gtid, bqual)}
     world.run_safely(sweep_gen({}, "n1", seen, world.agent))
     assert world.forgotten == []

@@ -7,14 +7,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.errors import (
-    CallLost,
-    CallTimeout,
-    CoordError,
-    ServiceUnreachable,
-    TransactionAborted,
-    UsageError,
-)
+from coordlib.errors import CallLost, CallTimeout, CoordError, ServiceUnreachable, TransactionAborted, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import Do, Failure, OpGen, Request, Step, Success
 from coordlib.txn.commit import commit_gen
@@ -80,9 +73,7 @@ class Site:
         self.shelf = Shelf(self.gone)
         self.resource = JournalResource(self.name, self.journal, self.shelf)
         self.resource.start()
-        self.service_branches = ServiceBranches(
-            self.name, node_tag(self.name), self.world.agent, nullcontext()
-        )
+        self.service_branches = ServiceBranches(self.name, node_tag(self.name), self.world.agent, nullcontext())
 
     def execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         def run() -> bytes:
@@ -337,9 +328,7 @@ def test_an_unprepared_branch_rolls_back_at_its_timeout(world: Services) -> None
         assert ask(world, call(verb, 2, world.gtid)).status == Status.NO
 
 
-def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_decision(
-    world: Services,
-) -> None:
+def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_decision(world: Services) -> None:
     site = world.sites["shelf"]
     ask(world, call(Verb.CALL, 1, world.gtid))
     world.driver.now_ms += 2000
@@ -354,7 +343,9 @@ def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_
 
 
 def test_an_abort_that_arrives_while_a_branch_asks_for_its_outcome_is_not_lost(world: Services) -> None:
-    """An intermediate service sends ABORT only once, and the log has no record of an abort while the initiator is alive."""
+    """
+    An intermediate service sends ABORT only once, and the log has no record of an abort while the initiator is alive.
+    """
     site = world.sites["shelf"]
     ask(world, call(Verb.CALL, 1, world.gtid)._replace(deadline_ms=world.tx.deadline_ms))
     assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
@@ -384,9 +375,7 @@ def test_prepare_is_resent_only_until_the_timeout(world: Services, monkeypatch: 
         world.run_safely(commit_gen(world.tx, world.context))
 
 
-def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(
-    world: Services,
-) -> None:
+def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(world: Services) -> None:
     """The initiator lives, but does nothing. The deadline passes even while nothing is written to the log."""
     site = world.sites["shelf"]
     gtid = world.gtid
@@ -445,9 +434,7 @@ def test_a_service_has_so_many_branches_in_one_transaction() -> None:
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_a_branch_that_was_told_finishes_when_its_resource_is_back(
-    world: Services, is_committed: bool
-) -> None:
+def test_a_branch_that_was_told_finishes_when_its_resource_is_back(world: Services, is_committed: bool) -> None:
     """It tries again by itself, and asks nobody for the outcome that it has been told."""
     shelf = world.sites["shelf"].shelf
     method = "commit" if is_committed else "abort"
@@ -459,9 +446,7 @@ def test_a_branch_that_was_told_finishes_when_its_resource_is_back(
     ask(world, call(Verb.CALL, 1, world.gtid))
     assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
     setattr(shelf, method, fail)
-    assert (
-        ask(world, call(Verb.COMMIT if is_committed else Verb.ABORT, 2, world.gtid)).status == Status.PENDING
-    )
+    assert ask(world, call(Verb.COMMIT if is_committed else Verb.ABORT, 2, world.gtid)).status == Status.PENDING
     setattr(shelf, method, finish)
     world.driver.now_ms += 5000
     world.inquire()
@@ -493,8 +478,8 @@ def test_a_branch_handles_one_call_at_a_time(world: Services) -> None:
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_a_repeated_one_phase_commit_tells_the_real_outcome(world: Services, is_committed: bool) -> None:
     """
-    The service has two branches, so it could only prepare. Its reply was lost, and it was told the outcome before the call
-    is repeated. It must tell "committed" and "rolled back" apart.
+    The service has two branches, so it could only prepare. Its reply was lost, and it was told the outcome before the
+    call is repeated. It must tell "committed" and "rolled back" apart.
     """
 
     def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:

@@ -9,22 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib import cbor
-from coordlib.errors import (
-    AuthenticationError,
-    ForkedError,
-    ProtocolError,
-    RemoteProtocolError,
-    UsageError,
-)
+from coordlib.errors import AuthenticationError, ForkedError, ProtocolError, RemoteProtocolError, UsageError
 from coordlib.wire import channel, cose
-from coordlib.wire.channel import (
-    Channel,
-    ChannelIdentity,
-    HelloAccepted,
-    RehelloWanted,
-    Rejected,
-    RejectFrame,
-)
+from coordlib.wire.channel import Channel, ChannelIdentity, HelloAccepted, RehelloWanted, Rejected, RejectFrame
 from coordlib.wire.faults import (
     MalformedFrame,
     ReplayedFrame,
@@ -68,9 +55,7 @@ def initiator(
     return Dialing(keys, identity, expected_peer=expected_peer, random_bytes=randomness(seed))
 
 
-def responder(
-    keys: ClusterKeys = KEYS, identity: ChannelIdentity = B, seed: int = 2, **limits: int
-) -> Accepting:
+def responder(keys: ClusterKeys = KEYS, identity: ChannelIdentity = B, seed: int = 2, **limits: int) -> Accepting:
     return Accepting(keys, identity, random_bytes=randomness(seed), **limits)
 
 
@@ -139,10 +124,7 @@ def test_the_first_bytes_of_every_frame_are_those_of_the_documented_format() -> 
     assert rejection(stranger, hello).reply_frame[:3].hex() == "c10088"
     assert rejection(stranger, sealed).reply_frame[:3].hex() == "c10082"
     kid = sealed[9:13].hex()
-    assert (
-        sealed[:25].hex()
-        == "c101" + "834f" + "a3010304" + "44" + kid + "0644" + "00000000" + "a0" + "5a00000074"
-    )
+    assert sealed[:25].hex() == "c101" + "834f" + "a3010304" + "44" + kid + "0644" + "00000000" + "a0" + "5a00000074"
 
 
 def test_every_handshake_makes_new_keys() -> None:
@@ -259,7 +241,11 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
 
 
 def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_intervals() -> None:
-    """As after its restart. Any of its answers may be lost. Found by seed 4254: a bulk connection carries few frames."""
+    """
+    As after its restart.
+
+    Any of its answers may be lost. Found by seed 4254: a bulk connection carries few frames.
+    """
     left, _ = connected()
     restarted = responder(seed=77)
     answer = rejection(restarted, left.seal(b"x"))
@@ -291,8 +277,7 @@ def test_a_wrong_secret_is_explained() -> None:
     assert isinstance(rejected, Rejected)
     assert rejected == Rejected(
         "wrong-secret",
-        "node 'b' refused our cluster secret: COORDLIB_SECRET differs "
-        f"(our key epoch is {ours}, it accepts {theirs})",
+        f"node 'b' refused our cluster secret: COORDLIB_SECRET differs (our key epoch is {ours}, it accepts {theirs})",
         (1, 1),
         None,
     )
@@ -548,9 +533,7 @@ def test_the_helper_builds_the_real_authenticated_data() -> None:
     ],
     ids=repr,
 )
-def test_a_message_for_another_cluster_receiver_or_incarnation_does_not_open(
-    changed: dict[str, object],
-) -> None:
+def test_a_message_for_another_cluster_receiver_or_incarnation_does_not_open(changed: dict[str, object]) -> None:
     """It looks like a changed message, and is counted as one."""
     right, frame = sealed_under(**changed)  # type: ignore[arg-type]  # each of its own type
     with pytest.raises(SealBroken) as caught:
@@ -702,9 +685,7 @@ def test_an_authenticated_hello_with_a_wrong_field_is_malformed(position: int, v
     """Each field has one type and a bounded length."""
     fields: list[object] = [1, 1, 1, "shop", "a", 1, True, b"", "b", bytes(range(32)), bytes(16), b"kidk"]
     fields[position] = value
-    mac = cose.make_mac0(
-        KEYS.epochs[0].handshake_mac, cbor.encode(fields), channel._HELLO_AAD, kid=KEYS.epoch_ids[0]
-    )
+    mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, cbor.encode(fields), channel._HELLO_AAD, kid=KEYS.epoch_ids[0])
     with pytest.raises(MalformedFrame):
         responder().receive(ROUTE, b"\xc1\x01" + mac)
 
@@ -794,10 +775,7 @@ def attempt(left: Dialing, right: Accepting, frame: bytes) -> None:
 
 
 @fuzz
-@given(
-    st.binary(max_size=200),
-    st.sampled_from([b"", b"\xc1\x00", b"\xc1\x01", b"\xc1\x01\x83", b"\xc1\x01\x84"]),
-)
+@given(st.binary(max_size=200), st.sampled_from([b"", b"\xc1\x00", b"\xc1\x01", b"\xc1\x01\x83", b"\xc1\x01\x84"]))
 def test_arbitrary_frames_raise_only_protocol_errors(body: bytes, head: bytes) -> None:
     """At both ends, during a re-key. A live session continues."""
     left, right = connected()
@@ -816,10 +794,7 @@ def test_changed_frames_raise_only_protocol_errors(data: st.DataObject) -> None:
     stranger = initiator(ClusterKeys.from_secrets([OTHER], "shop"))
     frames = [
         *(hello, reply, left.seal(b"abc"), right.seal(ROUTE, b"abc")),
-        *(
-            rejection(right, stranger.hello(), b"1").reply_frame,
-            rejection(right, left.seal(b""), b"2").reply_frame,
-        ),
+        *(rejection(right, stranger.hello(), b"1").reply_frame, rejection(right, left.seal(b""), b"2").reply_frame),
     ]
     frame = bytearray(data.draw(st.sampled_from(frames)))
     for _ in range(data.draw(st.integers(1, 4))):

@@ -76,10 +76,7 @@ def test_all_keys_of_an_epoch_differ() -> None:
 def test_zeromq_computes_the_same_public_keys() -> None:
     """libzmq uses these pairs."""
     curve = ClusterKeys.from_secrets([SECRET], "shop").curve[0]
-    for public, private in (
-        (curve.server_public, curve.server_secret),
-        (curve.client_public, curve.client_secret),
-    ):
+    for public, private in ((curve.server_public, curve.server_secret), (curve.client_public, curve.client_secret)):
         assert public == z85.decode(zmq.curve_public(z85.encode(private)))
 
 
@@ -112,9 +109,7 @@ def test_several_secrets_keep_their_order_and_are_found_by_epoch() -> None:
         (["coord1-"], "empty generated secret"),
     ],
 )
-def test_the_error_for_a_bad_secret_gives_advice_but_not_the_secret(
-    secrets: list[str | bytes], why: str
-) -> None:
+def test_the_error_for_a_bad_secret_gives_advice_but_not_the_secret(secrets: list[str | bytes], why: str) -> None:
     """It ends up in a log."""
     with pytest.raises(ConfigError, match="secret: ") as caught:
         ClusterKeys.from_secrets(secrets, "shop")
@@ -123,9 +118,7 @@ def test_the_error_for_a_bad_secret_gives_advice_but_not_the_secret(
         if len(secret) > 8:
             text = secret if isinstance(secret, str) else repr(secret)
             assert text not in str(caught.value)
-    assert (
-        caught.value.__context__ is None or caught.value.__suppress_context__ or why in ("cut off", "damaged")
-    )
+    assert caught.value.__context__ is None or caught.value.__suppress_context__ or why in ("cut off", "damaged")
 
 
 def test_repr_shows_no_private_key() -> None:

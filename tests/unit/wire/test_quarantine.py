@@ -52,10 +52,7 @@ def test_a_problem_is_logged_at_once_and_then_once_a_minute() -> None:
     limiter = LogLimiter()
     assert limiter.limit("k", "bad frame from 10.0.0.1", 5_000) == "bad frame from 10.0.0.1"
     assert [limiter.limit("k", "bad frame from 10.0.0.1", 5_000 + n) for n in range(1, 1000)] == [None] * 999
-    assert (
-        limiter.limit("k", "bad frame from 10.0.0.1", 65_000)
-        == "bad frame from 10.0.0.1 (1000 times in 60 s)"
-    )
+    assert limiter.limit("k", "bad frame from 10.0.0.1", 65_000) == "bad frame from 10.0.0.1 (1000 times in 60 s)"
     assert limiter.limit("k", "bad frame from 10.0.0.1", 65_001) is None
     assert limiter.limit("other", "another thing", 65_001) == "another thing"
 

@@ -83,37 +83,26 @@ EXAMPLES: list[Message] = [
     RequestVote(3, 100, 2, True, False),
     VoteReply(3, 3, True, False),
     AppendEntries(3, 100, 2, 99, 17, ()),
-    AppendEntries(
-        3, 100, 2, 99, 17, (Entry(3, 101, 0, b""), Entry(3, 102, 1, b"command"), Entry(3, 103, 2, b"c"))
-    ),
+    AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 0, b""), Entry(3, 102, 1, b"command"), Entry(3, 103, 2, b"c"))),
     AppendReply(3, 17, True, 100, 103, 3, 103),
     Heartbeat(3, 99, 18),
     HeartbeatReply(3, 18),
     InstallSnapshot(3, META),
     TimeoutNow(INT_MAX),
-    Requests(
-        (
-            WireRequest(1, RequestKind.COMMAND, 44, 5, 4, b"op"),
-            WireRequest(2, RequestKind.QUERY, 0, 0, 0, b""),
-        )
-    ),
+    Requests((WireRequest(1, RequestKind.COMMAND, 44, 5, 4, b"op"), WireRequest(2, RequestKind.QUERY, 0, 0, 0, b""))),
     Replies((Reply(1, ReplyStatus.OK, b"reply"),)),
     LeaderInfo(3, "a", (("a", "tcp://10.0.0.1:7400"), ("b", "tcp://10.0.0.2:7400")), b"u" * 16),
     StatusQuery(9),
     Profile(1, True, (Feature(0, 16), Feature(2, 1))),
     StatusReply(9, b"\xa0"),
     Refusal("wiped-disk", "This node's disk was wiped: remove it from the cluster, then add it again."),
-    Announce(
-        b"u" * 16, b"d" * 16, b"m" * 32, False, 103, 3, (("a", b"d" * 16), ("b", b"")), 2, 100, True, ""
-    ),
+    Announce(b"u" * 16, b"d" * 16, b"m" * 32, False, 103, 3, (("a", b"d" * 16), ("b", b"")), 2, 100, True, ""),
     Form(b"u" * 16, (("a", b"d" * 16),)),
     MemberStatus(103, 1_700_000_000_000, 12, 1 << 30),
     SnapshotChunk(3, META, 1000, 256, b"x" * 500),
     SnapshotAck(3, 100, 756, False),
     SnapshotAck(3, 100, 1000, False, 17),
-    MemberList(
-        b"u", (("n1", b"d"),), 9, (MemberRecord("n2", "tcp://n2:1", b"e", 7),), (("n2", "tcp://n2:1"),)
-    ),
+    MemberList(b"u", (("n1", b"d"),), 9, (MemberRecord("n2", "tcp://n2:1", b"e", 7),), (("n2", "tcp://n2:1"),)),
     ClientInfo(b"u", 7, "boot 12 345", True),
     SessionsEnded((7, 9)),
     LogLine(30, "n1: the disk is slow", b"\xa0"),
@@ -210,9 +199,7 @@ def test_encoded_messages_do_not_change() -> None:
     assert encode_messages([(0, HeartbeatReply(3, 18))]) == bytes.fromhex(
         "9a00000001 85 1806 1b0000000000000000 1b0000000000000003 1b0000000000000012 f4"
     )
-    assert encode_messages(
-        [(7, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 1, b"ab"),)))]
-    ) == bytes.fromhex(
+    assert encode_messages([(7, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 1, b"ab"),)))]) == bytes.fromhex(
         "9a00000001 88 1803 1b0000000000000007"
         "1b0000000000000003 1b0000000000000064 1b0000000000000002 1b0000000000000063 1b0000000000000011"
         "9a00000001 84 1b0000000000000003 1b0000000000000065 1b0000000000000001 5a00000002 6162"
@@ -317,9 +304,7 @@ def test_a_wrong_number_of_fields_is_refused(message: Message) -> None:
 
 
 @pytest.mark.parametrize(
-    "value",
-    [None, 1, "x", {}, [None], [1], [{}], [[]], [[5]], [["5", 0]], [[5.0, 0]], [[None, 0]]],
-    ids=repr,
+    "value", [None, 1, "x", {}, [None], [1], [{}], [[]], [[5]], [["5", 0]], [[5.0, 0]], [[None, 0]]], ids=repr
 )
 def test_a_batch_must_be_an_array_of_messages(value: object) -> None:
     refused(value)
@@ -434,13 +419,9 @@ def values(hint: Any, where: tuple[str, str] = ("", "")) -> st.SearchStrategy[An
     if hint in (bool, bytes, str):
         return {bool: st.booleans(), bytes: st.binary(max_size=16), str: st.text(max_size=16)}[hint]
     if hasattr(hint, "_fields"):
-        return st.builds(
-            hint, *[values(h, (hint.__name__, name)) for name, h in get_type_hints(hint).items()]
-        )
+        return st.builds(hint, *[values(h, (hint.__name__, name)) for name, h in get_type_hints(hint).items()])
     parts = get_args(hint)
-    return (
-        st.lists(values(parts[0]), max_size=4).map(tuple) if ... in parts else st.tuples(*map(values, parts))
-    )
+    return st.lists(values(parts[0]), max_size=4).map(tuple) if ... in parts else st.tuples(*map(values, parts))
 
 
 BATCHES = st.lists(st.tuples(values(int), st.one_of(*map(values, KINDS))), max_size=3)
@@ -471,7 +452,11 @@ def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
 
 
 def read_by_cbor2(data: bytes) -> Any:
-    """Return the rows of a batch if cbor2 can read them, they are valid, and they are in the fixed layout. Else None."""
+    """
+    Return the rows of a batch if cbor2 can read them, they are valid, and they are in the fixed layout.
+
+    Else None.
+    """
     classes = {kind: cls for cls, kind in KINDS.items()}
     with suppress(cbor.CBORError, KeyError, TypeError, ValueError):
         batch = cbor.decode(data)

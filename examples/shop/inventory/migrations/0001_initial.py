@@ -13,9 +13,7 @@ class Migration(migrations.Migration):  # type: ignore[misc]
                 (
                     "id",
                     models.BigIntegerField(
-                        default=coordlib.contrib.django.id_default("default"),
-                        primary_key=True,
-                        serialize=False,
+                        default=coordlib.contrib.django.id_default("default"), primary_key=True, serialize=False
                     ),
                 ),
                 ("order_id", models.BigIntegerField()),

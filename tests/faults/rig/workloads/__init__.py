@@ -6,7 +6,8 @@
     ids         ids from few worker numbers and short windows
     aggregates  updates of shared aggregates, with their caches and snapshots; and a projection
 
-A workload has a subclass of `base.Work`, which runs in each application, and a function `verify`, which runs in the rig.
+A workload has a subclass of `base.Work`, which runs in each application, and a function `verify`, which runs in the
+rig.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 All of them also run a projection, which counts the events of each aggregate in a map.
 
-The notes are {"id", "values", "began_ns", "ended_ns"} for the state after an update, and {"refused"} for the value of an update
-that has raised a definite error.
+The notes are {"id", "values", "began_ns", "ended_ns"} for the state after an update, and {"refused"} for the value of
+an update that has raised a definite error.
 """
 
 from __future__ import annotations
@@ -33,9 +33,7 @@ class Queue(coordlib.Aggregate):
 
     @coordlib.event
     def joined(self, value: str) -> None:
-        self.waiting[f"{len(self.waiting) % 7} {len(self.waiting)} {value}"] = (
-            None  # not in the order of keys
-        )
+        self.waiting[f"{len(self.waiting) % 7} {len(self.waiting)} {value}"] = None  # not in the order of keys
 
 
 def _count(event: coordlib.Event, counts: coordlib.Map) -> None:
@@ -43,7 +41,11 @@ def _count(event: coordlib.Event, counts: coordlib.Map) -> None:
 
 
 def _drop_expected_traceback(record: logging.LogRecord) -> bool:
-    """A traceback in the log is a violation. The projection logs one for each error, also for those that faults may cause."""
+    """
+    A traceback in the log is a violation.
+
+    The projection logs one for each error, also for those that faults may cause.
+    """
     error = record.exc_info and record.exc_info[1]
     if getattr(record, "event", "") == "consumer.stuck" and isinstance(error, EXPECTED):
         record.exc_info = record.exc_text = None  # an earlier filter has already formatted it

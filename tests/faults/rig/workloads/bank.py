@@ -1,9 +1,11 @@
 """The bank: transfers between accounts in two PostgreSQL databases, a service and replicated maps.
 
-In each store that it touches, a transfer also writes a row with its own number, in the same transaction. So every single
-transfer can be checked later. The sums alone could hide two errors. Each application has tellers, and hosts a vault.
+In each store that it touches, a transfer also writes a row with its own number, in the same transaction. So every
+single transfer can be checked later. The sums alone could hide two errors. Each application has tellers, and hosts a
+vault.
 
-The notes are {"begin", "stores", "amount"} before a transfer, and {"end", "outcome"} after it: done, aborted or unknown.
+The notes are {"begin", "stores", "amount"} before a transfer, and {"end", "outcome"} after it: done, aborted or
+unknown.
 """
 
 from __future__ import annotations
@@ -99,9 +101,7 @@ class Work(base.Work):
         cluster.participant("vault", directory=directory)(Vault(cluster, os.path.join(directory, "vault")))
         cluster.host_services(wait=False)
         for name, dsn in self._given["dsns"].items():
-            self._databases[name] = cluster.resource(
-                PostgreSQL(name, dsn, is_durable=False, connect_timeout=3)
-            )
+            self._databases[name] = cluster.resource(PostgreSQL(name, dsn, is_durable=False, connect_timeout=3))
         for rng in map(self._rng, range(TELLERS)):
             self._repeat(partial(self._transfer, rng), rng)
 
@@ -168,9 +168,7 @@ def prove(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Mapping[str, 
             violations.append(f"{number} was reported as aborted, but is there: {found}")
         counts["done without an acknowledgement"] += outcome != "done" and is_done
     for store, rows in stores.items():
-        violations += [
-            f"{store} has {number}, which no teller began" for number in rows if number not in begun
-        ]
+        violations += [f"{store} has {number}, which no teller began" for number in rows if number not in begun]
     total = sum(sum(rows.values()) for rows in stores.values())
     if total:
         violations.append(f"the total is {total}, not 0")
@@ -264,7 +262,5 @@ async def _books(fleet: Fleet) -> tuple[dict[str, dict[str, int]], dict[str, int
         ((balances[name],),) = await query(server, "SELECT sum(balance) FROM accounts")
     for path in fleet.directory.glob("home-*/vault"):
         for number, change in map(str.split, path.read_text().splitlines()):
-            stores["vault"][number] = stores["vault"].get(number, 0) + int(
-                change
-            )  # a duplicate makes it wrong
+            stores["vault"][number] = stores["vault"].get(number, 0) + int(change)  # a duplicate makes it wrong
     return stores, balances

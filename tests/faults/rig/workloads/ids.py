@@ -1,8 +1,8 @@
 """Ids: each application mints single ids and blocks all the time, and no id may be minted twice.
 
-There are few worker numbers and short windows, so numbers pass from one process to the next. Each process writes its ids to a
-file, 8 bytes each, in the order of minting. The ids in a file must rise, and ranges of the same worker must not overlap. This
-check is exact and needs little memory.
+There are few worker numbers and short windows, so numbers pass from one process to the next. Each process writes its
+ids to a file, 8 bytes each, in the order of minting. The ids in a file must rise, and ranges of the same worker must
+not overlap. This check is exact and needs little memory.
 """
 
 from __future__ import annotations
@@ -51,9 +51,7 @@ class Work(base.Work):
     pause_seconds = 0.015
 
     def start(self) -> None:
-        layout = Layout(
-            time_bits=41, sequence_bits=12, worker_bits=_worker_bits(self._given["hosts"]), name="hunted"
-        )
+        layout = Layout(time_bits=41, sequence_bits=12, worker_bits=_worker_bits(self._given["hosts"]), name="hunted")
         self._ids = self._cluster.ids("hunted", layout=layout, window=WINDOW_SECONDS)
         self._forks = 0
         rng = self._rng(0)
@@ -63,9 +61,7 @@ class Work(base.Work):
         """Mint some single ids, or a block. Ids minted before an error are written as well."""
         count, batch = rng.randint(1, BATCH_MAX), array("q")
         try:
-            batch.extend(
-                islice(iter(self._ids.mint, -1), count) if rng.random() < 0.5 else self._ids.mint_many(count)
-            )
+            batch.extend(islice(iter(self._ids.mint, -1), count) if rng.random() < 0.5 else self._ids.mint_many(count))
         finally:
             _append(self._path("ids"), batch)
 
@@ -159,9 +155,7 @@ def compare(paths: Sequence[Path], worker_bits: int) -> tuple[int, int, list[str
     # later one begins before the end of an earlier one.
     ends: dict[int, tuple[int, int]] = {}
     passed_on = 0
-    for first, last, place in heapq.merge(
-        *(_ranges(path, place, step, counted) for place, path in enumerate(paths))
-    ):
+    for first, last, place in heapq.merge(*(_ranges(path, place, step, counted) for place, path in enumerate(paths))):
         end, before = ends.get(first & mask, (-1, place))
         if first <= end:
             counted.violation(

@@ -1,7 +1,7 @@
 """The work of the applications: threads that use maps and locks, and record each operation in a history.
 
-Each shared key is used for only one or two seconds, so that its history is short enough to check. All processes choose the key
-by CLOCK_MONOTONIC, which they share.
+Each shared key is used for only one or two seconds, so that its history is short enough to check. All processes choose
+the key by CLOCK_MONOTONIC, which they share.
 
     registers   put, get, compare-and-set and delete on shared keys
     counters    compare-and-set from n to n + 1 on shared keys
@@ -13,8 +13,9 @@ by CLOCK_MONOTONIC, which they share.
 One more thread watches the keys of `unique`.
 
 A second file has the notes, as JSON lines: {"lock", "token", "from_ns", "to_ns"} for a time in which the lock was held,
-{"lock", "token", "revision"} for a guarded write, {"watch", "since"} for the begin of a watch, and {"watch", "revision", "key"}
-for a change that it returned, {"visits", "begun"} before an add, and {"visits", "safe"} when all adds so far are on a disk.
+{"lock", "token", "revision"} for a guarded write, {"watch", "since"} for the begin of a watch, and {"watch",
+"revision", "key"} for a change that it returned, {"visits", "begun"} before an add, and {"visits", "safe"} when all
+adds so far are on a disk.
 """
 
 from __future__ import annotations
@@ -179,11 +180,7 @@ class _Counters(_Worker):
         before = coordlib.ABSENT if found is None else found
         after = (found or 0) + 1
         self.note(
-            "cas",
-            name,
-            [found, after],
-            lambda: registers.compare_and_set(key, before, after),
-            lambda swapped: swapped,
+            "cas", name, [found, after], lambda: registers.compare_and_set(key, before, after), lambda swapped: swapped
         )
 
 
@@ -198,9 +195,7 @@ class _Unique(_Worker):
         value = self.next_value()
         unique = self._work._unique
         is_hidden = self.is_sabotaged("lost-write", 5)
-        self.note(
-            "put", f"{UNIQUE}/{value}", self._count, lambda: is_hidden or unique.put(value, self._count)
-        )
+        self.note("put", f"{UNIQUE}/{value}", self._count, lambda: is_hidden or unique.put(value, self._count))
 
 
 class _Locks(_Worker):
@@ -223,7 +218,9 @@ class _Locks(_Worker):
                     self.note("release", f"lock/{name}", given, release, lambda _: {"ok": True})
 
     def _acquire(self, lock: coordlib.Lock, timeout: float) -> coordlib.Grant | None:
-        """A call that loses its session is two operations: its request in that session may be granted, and nobody sees it."""
+        """
+        A call that loses its session is two operations: its request in that session may be granted, and nobody sees it.
+        """
         key, owner = f"lock/{lock.name}", {"owner": self.client, "ttl_ns": None}
         called_ns, session = monotonic_ns(), lock._node.driver.view
         try:
@@ -241,14 +238,12 @@ class _Locks(_Worker):
     def _hold(self, name: str, grant: coordlib.Grant) -> None:
         token = int(grant.token)
         value = f"{token}:{self.next_value()}"
-        # It was held at the grant, before this time, and when `ensure_held` returns, after the end. So it was held in between.
+        # It was held at the grant, before this time, and when `ensure_held` returns, after the end. So it was held in
+        # between.
         began = monotonic_ns()
         self._work._stopping.wait(self.rng.choice((0.0, 0.002, 0.02, 0.2)))
         revision = self.note(
-            "put",
-            f"{GUARDED}/{name}",
-            value,
-            lambda: self._work._guarded.put(name, value, guard=grant),
+            "put", f"{GUARDED}/{name}", value, lambda: self._work._guarded.put(name, value, guard=grant)
         )
         self._work._notes.note(lock=name, token=token, revision=int(revision))
         ended = monotonic_ns()

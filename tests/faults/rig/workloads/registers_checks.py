@@ -63,26 +63,24 @@ async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], 
         await fleet.kill(name)
     await fleet.restart(*fleet.members)
     await fleet.agreed()
-    keys = {
-        one.key for one in load(*sorted(fleet.histories.glob("*.jsonl"))) if not one.key.startswith("lock/")
-    }
+    keys = {one.key for one in load(*sorted(fleet.histories.glob("*.jsonl"))) if not one.key.startswith("lock/")}
     contents = {}
     for name in fleet.members:
         called = monotonic_ns()
         contents[name] = (await _contents(fleet, "after", [name]))[name]
-        read_back(
-            fleet.histories / f"read-back-{name}.jsonl", name, contents[name], keys, called, monotonic_ns()
-        )
+        read_back(fleet.histories / f"read-back-{name}.jsonl", name, contents[name], keys, called, monotonic_ns())
         if contents[name] != before[name]:
-            fleet.violations.append(
-                f"the contents of {name} changed when all members were killed and restarted"
-            )
+            fleet.violations.append(f"the contents of {name} changed when all members were killed and restarted")
     asked = await fleet.processes[fleet.members[0]].do("versions", timeout_seconds=60)
     return contents, asked["versions"], await _visits(fleet)
 
 
 async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
-    """Kill all members, and compare their disks with the contents. An application may have read those from another member."""
+    """
+    Kill all members, and compare their disks with the contents.
+
+    An application may have read those from another member.
+    """
     await asyncio.gather(*(fleet.kill(name) for name in fleet.members))
     for name in fleet.members:
         items = {key: value for one in contents[name].values() for key, value in one.items()}
@@ -111,9 +109,7 @@ async def _visits(fleet: Fleet) -> dict[str, int]:
     """
     deadline = monotonic() + AGREE_SECONDS_MAX
     while True:
-        found = [
-            (await fleet.processes[name].do("visits", timeout_seconds=60))["visits"] for name in fleet.members
-        ]
+        found = [(await fleet.processes[name].do("visits", timeout_seconds=60))["visits"] for name in fleet.members]
         if all(counts == found[0] for counts in found):
             agreed: dict[str, int] = found[0]
             return agreed
@@ -137,10 +133,7 @@ def _parse(path: Path) -> Contents:
 
 
 def judge(
-    directory: Path,
-    contents: Mapping[str, Contents],
-    versions: Mapping[str, int],
-    visits: Mapping[str, int],
+    directory: Path, contents: Mapping[str, Contents], versions: Mapping[str, int], visits: Mapping[str, int]
 ) -> Verdict:
     """
     Check a run.
@@ -186,9 +179,7 @@ def judge(
     return verdict
 
 
-def read_back(
-    path: Path, member: str, contents: Contents, keys: Iterable[str], call_ns: int, return_ns: int
-) -> None:
+def read_back(path: Path, member: str, contents: Contents, keys: Iterable[str], call_ns: int, return_ns: int) -> None:
     """
     Write a member's contents as a history with one read of each key.
 
@@ -216,16 +207,14 @@ def judge_agreement(contents: Mapping[str, Contents]) -> list[str]:
             if differing:
                 key = differing[0]
                 violations.append(
-                    f"{members[0]} and {member} have applied the same entries, but differ in {len(differing)} keys of {name}: "
-                    f"{key} is {first.get(key)!r} and {other.get(key)!r}"
+                    f"{members[0]} and {member} have applied the same entries, but differ in {len(differing)} keys of "
+                    f"{name}: {key} is {first.get(key)!r} and {other.get(key)!r}"
                 )
     return violations
 
 
 def _unique_puts(operations: Iterable[Operation]) -> Iterable[Operation]:
-    return (
-        one for one in operations if one.op == "put" and one.status == "ok" and one.key.startswith(UNIQUE)
-    )
+    return (one for one in operations if one.op == "put" and one.status == "ok" and one.key.startswith(UNIQUE))
 
 
 def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Contents]) -> list[str]:
@@ -236,7 +225,8 @@ def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Content
         for member, has in sorted(contents.items()):
             if has[UNIQUE].get(key) != one.input:
                 violations.append(
-                    f"{member} has {has[UNIQUE].get(key)!r} at {one.key}: {one.input!r} was acknowledged to {one.client}"
+                    f"{member} has {has[UNIQUE].get(key)!r} at {one.key}: "
+                    f"{one.input!r} was acknowledged to {one.client}"
                 )
     return violations
 
@@ -277,7 +267,8 @@ def judge_sections(sections: Iterable[Mapping[str, Any]]) -> list[str]:
         for (_, ended, token), (began, _, later) in itertools.pairwise(times):
             if began < ended:
                 violations.append(
-                    f"{lock} was held with tokens {token} and {later} at the same time, for {(ended - began) / 1e6:.3f} ms"
+                    f"{lock} was held with tokens {token} and {later} at the same time, "
+                    f"for {(ended - began) / 1e6:.3f} ms"
                 )
             if later <= token:
                 violations.append(f"{lock}: token {later} was granted after {token}")
@@ -286,14 +277,16 @@ def judge_sections(sections: Iterable[Mapping[str, Any]]) -> list[str]:
         for (revision, token), (next_revision, later) in itertools.pairwise(writes):
             if later < token:
                 violations.append(
-                    f"{lock}: a write with token {later} has revision {next_revision}, after a write with token {token} "
-                    f"and revision {revision}"
+                    f"{lock}: a write with token {later} has revision {next_revision}, after a write with token "
+                    f"{token} and revision {revision}"
                 )
     return violations
 
 
 def judge_watches(notes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Every watch returned, once and in order, all changes that any watch has returned, from its begin to its last one."""
+    """
+    Every watch returned, once and in order, all changes that any watch has returned, from its begin to its last one.
+    """
     begins: dict[str, int] = {}
     changes: dict[str, list[tuple[int, str]]] = {}
     for one in notes:
@@ -307,8 +300,7 @@ def judge_watches(notes: Iterable[Mapping[str, Any]]) -> list[str]:
         expected = [change for change in everything if begins[watch] < change[0] <= found[-1][0]]
         if found != expected:
             place = next(
-                (n for n, pair in enumerate(zip(found, expected, strict=False)) if pair[0] != pair[1]),
-                len(expected),
+                (n for n, pair in enumerate(zip(found, expected, strict=False)) if pair[0] != pair[1]), len(expected)
             )
             violations.append(
                 f"watch {watch} returned {len(found)} changes instead of {len(expected)}. The first difference: "

@@ -1,7 +1,7 @@
 """The shop of examples/shop: each order is a transaction over two web services, which run under uvicorn and gunicorn.
 
-Its three programs run on the first three hosts, and share their members. The applications of all hosts are the customers.
-An order is a transfer from the inventory to the orders, so the notes and most checks are those of the bank.
+Its three programs run on the first three hosts, and share their members. The applications of all hosts are the
+customers. An order is a transfer from the inventory to the orders, so the notes and most checks are those of the bank.
 """
 
 from __future__ import annotations
@@ -97,9 +97,7 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
 async def _check_books(fleet: Fleet) -> Verdict:
     (server,) = fleet.databases.values()
     orders = await query(server, "SELECT id, customer, quantity, parcel FROM orders", "orders")
-    reservations = await query(
-        server, "SELECT order_id, sku, quantity FROM inventory_reservation", "inventory"
-    )
+    reservations = await query(server, "SELECT order_id, sku, quantity FROM inventory_reservation", "inventory")
     available = await query(server, "SELECT sku, available FROM inventory_stock", "inventory")
     numbers = {order: number for order, number, _, _ in orders}
     stores: dict[str, Counter[str]] = {"orders": Counter(), "inventory": Counter()}
@@ -111,9 +109,7 @@ async def _check_books(fleet: Fleet) -> Verdict:
         expected[sku] -= quantity
     verdict = prove(read_notes(fleet.histories), stores)
     verdict.violations += [
-        f"{count} of {sku} are available, not {expected[sku]}"
-        for sku, count in available
-        if count != expected[sku]
+        f"{count} of {sku} are available, not {expected[sku]}" for sku, count in available if count != expected[sku]
     ]
     parcels = [parcel for *_, parcel in orders if parcel is not None]
     if not parcels or len({*parcels, *numbers}) < len(parcels) + len(numbers):

@@ -1,8 +1,8 @@
 """Applications in a simulated cluster, and the checks of the promises that they rely on.
 
-A `Workload` runs a mix of all services. Each process begins operations at its own rate and does not wait for earlier ones
-(an open loop). All operations go through the production code of `coordlib.api`, and are recorded in a history. Some
-promises are checked immediately, others at the end.
+A `Workload` runs a mix of all services. Each process begins operations at its own rate and does not wait for earlier
+ones (an open loop). All operations go through the production code of `coordlib.api`, and are recorded in a history.
+Some promises are checked immediately, others at the end.
 
 A new service needs a file with a `Service`, and a line in `SERVICES`. Faults, and invariants that hold for all
 applications, do not belong here (see `tests.simulation.checks.invariants`).
@@ -157,14 +157,7 @@ class Workload:
         marks: Counts the situations that occur.
     """
 
-    def __init__(
-        self,
-        world: World,
-        load: Load,
-        *,
-        history: HistoryWriter,
-        marks: Marks,
-    ) -> None:
+    def __init__(self, world: World, load: Load, *, history: HistoryWriter, marks: Marks) -> None:
         self._site = Site(world, load, history=history, marks=marks)
         self._world = world
         self._load = load

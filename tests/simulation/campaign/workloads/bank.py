@@ -43,14 +43,7 @@ from tests.simulation.campaign.workloads.bank_process import (
     Transfer,
 )
 from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
-from tests.simulation.campaign.workloads.stores import (
-    BALANCE,
-    Book,
-    FailingJournal,
-    Ledger,
-    Part,
-    State,
-)
+from tests.simulation.campaign.workloads.stores import BALANCE, Book, FailingJournal, Ledger, Part, State
 from tests.simulation.checks.decisions import Decision, Decisions
 
 __all__ = ["Bank"]
@@ -84,9 +77,7 @@ class Bank(Service):
         self._is_used = site.load.weights.get(self.name, 0) > 0
         self._total_of_maps = BALANCE * len(MAP_KEYS)
         self._broken: tuple[str, str] | None = None
-        self._touched = {
-            key: [0, 0] for key in MAP_KEYS
-        }  # numbers of acknowledged commits and of unknown outcomes
+        self._touched = {key: [0, 0] for key in MAP_KEYS}  # numbers of acknowledged commits and of unknown outcomes
 
     # -- state -------------------------------------------------------------------------------------------------------
 
@@ -131,7 +122,11 @@ class Bank(Service):
         self.bank_processes[worker] = BankProcess(self, worker, self.ledgers[machine])
 
     def _machine(self, process: ClientProcess) -> str:
-        """Return the machine of a process: a member's host is one. A new client may take over that of an ended client."""
+        """
+        Return the machine of a process: a member's host is one.
+
+        A new client may take over that of an ended client.
+        """
         if process.host in self.site.world.members:
             return process.host
         used = {bank_process.ledger.name for bank_process in self.bank_processes.values()}
@@ -143,9 +138,7 @@ class Bank(Service):
             return
         bank_process.end()
         for transfer in bank_process.transfers.values():
-            if self.decision(transfer.gtid) is None and any(
-                p.state == State.PREPARED for p in transfer.parts
-            ):
+            if self.decision(transfer.gtid) is None and any(p.state == State.PREPARED for p in transfer.parts):
                 self.hit("tx_initiator_died_undecided")
         for part in bank_process.ledger.parts.values():
             if part.state == State.PREPARED:
@@ -173,9 +166,7 @@ class Bank(Service):
         def ended(task: Task) -> None:
             self._record_result(transfer, task)
 
-        self.site.begin(
-            worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended
-        )
+        self.site.begin(worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended)
 
     def _record_result(self, transfer: Transfer, task: Task) -> None:
         """Record the conclusion of the initiator."""
@@ -205,13 +196,9 @@ class Bank(Service):
                 self.broken("early commit", f"result to commit before the decision: {part}")
             decision = self.decision(part.gtid)
             if decision is not None and decision.is_committed and part.bqual not in decision.pending:
-                self.broken(
-                    "forgotten", f"the log no longer waits for this branch, which has not ended: {part}"
-                )
+                self.broken("forgotten", f"the log no longer waits for this branch, which has not ended: {part}")
         elif self._is_committed(transfer):
-            self.broken(
-                "atomic", f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}"
-            )
+            self.broken("atomic", f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}")
 
     def _is_committed(self, transfer: Transfer) -> bool:
         decision = self.decision(transfer.gtid)
@@ -241,7 +228,11 @@ class Bank(Service):
     # -- replicated state only ---------------------------------------------------------------------------------------
 
     def _withdraw(self, bank_process: BankProcess, stream: RandomStream) -> None:
-        """Withdraw money. One of the two accounts may be overdrawn, but not their sum, so the transaction must read both."""
+        """
+        Withdraw money.
+
+        One of the two accounts may be overdrawn, but not their sum, so the transaction must read both.
+        """
         amount = stream.randint(1, 9)
         mine = stream.choice(PAIR)
 
@@ -259,9 +250,7 @@ class Bank(Service):
             if isinstance(task.error, TransactionConflict):
                 self.hit("tx_conflict")
 
-        self.site.begin(
-            bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2
-        )
+        self.site.begin(bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2)
 
     def _read_at_one_revision(self, bank_process: BankProcess, stream: RandomStream) -> None:
         """Read some values. One revision must have had all of them."""
@@ -294,9 +283,7 @@ class Bank(Service):
             value = contents.value(VAULTS, vault)
             token = 0 if value is None else decode(value)
             if token < self._vaults.get(vault, 0):
-                self.broken(
-                    "guards", f"{vault!r} was changed with token {token}, after {self._vaults[vault]}"
-                )
+                self.broken("guards", f"{vault!r} was changed with token {token}, after {self._vaults[vault]}")
             self._vaults[vault] = token
         if sum(pair) < 0:
             self.broken("serialisable", f"the two accounts hold {pair}: two withdrawals used the same money")
@@ -313,9 +300,7 @@ class Bank(Service):
 
     def describe(self) -> str:
         """Return the unfinished work as text."""
-        lines = [
-            str(part) for book in self.books for part in book.parts.values() if part.state == State.PREPARED
-        ]
+        lines = [str(part) for book in self.books for part in book.parts.values() if part.state == State.PREPARED]
         lines += [f"{d} pending {[b.hex() for b in d.pending]}" for d in self._pending()]
         lines += [f"{o.worker.name}: {o.describe()}" for o in self.bank_processes.values() if not o.is_quiet]
         return "; ".join(lines)
@@ -337,7 +322,8 @@ class Bank(Service):
             if not known <= touched <= known + unknown:
                 self.broken(
                     "bank",
-                    f"{key!r} was changed {touched} times, but {known} transactions committed and {unknown} are unknown",
+                    f"{key!r} was changed {touched} times, "
+                    f"but {known} transactions committed and {unknown} are unknown",
                 )
         self._total_of_maps = total
 

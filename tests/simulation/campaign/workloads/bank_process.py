@@ -34,25 +34,12 @@ from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource
 from coordlib.txn.recovery import Recovered, complete_gen, recover_gen, sweep_gen
-from coordlib.txn.service import (
-    RemoteParticipant,
-    ServiceCall,
-    Status,
-    Verb,
-    decode_service_call,
-    decode_service_reply,
-)
+from coordlib.txn.service import RemoteParticipant, ServiceCall, Status, Verb, decode_service_call, decode_service_reply
 from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
 from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workloads.site import Task, Worker
-from tests.simulation.campaign.workloads.stores import (
-    BALANCE,
-    Connection,
-    Ledger,
-    LedgerHandler,
-    Part,
-)
+from tests.simulation.campaign.workloads.stores import BALANCE, Connection, Ledger, LedgerHandler, Part
 from tests.simulation.locks import acquire_gen
 
 if TYPE_CHECKING:
@@ -144,9 +131,7 @@ class BankProcess:
         self._minter = GtidMinter()
         self.node = ledger.name.partition("/")[2]  # the machine: a journal survives the processes that use it
         self._node_tag = node_tag(self.node)
-        self._time: tuple[int, int, int] | None = (
-            None  # transaction time, the clock at that time, the horizon
-        )
+        self._time: tuple[int, int, int] | None = None  # transaction time, the clock at that time, the horizon
         self._left: list[Unfinished] = []
         self._forgets: list[tuple[bytes, bytes]] = []
         self._is_forgetting = False
@@ -335,7 +320,11 @@ class BankProcess:
         self._start(self._ask_gen(RequestKind.COMMAND, body), done)
 
     def _skip(self) -> None:
-        """Declare that decisions may have been lost, as after a restore from a backup. Then no process presumes an abort."""
+        """
+        Declare that decisions may have been lost, as after a restore from a backup.
+
+        Then no process presumes an abort.
+        """
         bank = self.bank
         if self._time is None or bank.site.is_stopped or bank.operators.random() >= bank.skip_share:
             return
@@ -427,9 +416,7 @@ class BankProcess:
             bank = self.bank
             run_before = bank.runs.setdefault((work.gtid, number), self.process_name)
             if run_before != self.process_name or number in work.notes:
-                bank.broken(
-                    "run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}"
-                )
+                bank.broken("run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}")
             work.notes[number] = True
             if self.settings.refusals and self.stream.random() < self.settings.refusals:
                 raise ValueError("the handler refuses")
@@ -493,9 +480,7 @@ class BankProcess:
         places += [("book", book.name, stream.choice(list(book.accounts))) for book in bank.databases]
         bank_processes = list(bank.bank_processes.values())
         for bank_process in stream.sample(bank_processes, min(2, len(bank_processes))):
-            places.append(
-                ("service", bank_process.process_name, stream.choice(list(bank_process.ledger.accounts)))
-            )
+            places.append(("service", bank_process.process_name, stream.choice(list(bank_process.ledger.accounts))))
         return places
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
@@ -513,9 +498,7 @@ class BankProcess:
         if not self.session:
             raise NoQuorum("this process has no session")
         gtid = self._minter.mint(max(now_ms, horizon_ms), self.session)
-        return TransactionRecord(
-            gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms
-        )
+        return TransactionRecord(gtid, self.node, self._node_tag, now_ms + timeout_ms, self.clock() + timeout_ms)
 
     def state_only_gen(self, change: StateChange) -> OpGen[None]:
         tx = yield from self._begin_gen(3000)
@@ -611,9 +594,7 @@ class BankProcess:
         part.add(leg.account, leg.amount)
 
     def _call_gen(self, tx: TransactionRecord, leg: Leg, number: int) -> OpGen[None]:
-        participant = next(
-            (p for p in tx.participants if isinstance(p, _Participant) and p.node == leg.place), None
-        )
+        participant = next((p for p in tx.participants if isinstance(p, _Participant) and p.node == leg.place), None)
         if participant is None:
             target = yield from self._session_of_gen(leg.place)
             participant = _Participant(leg.place, "ledger", target, tx.gtid, number, tx.deadline_ms)

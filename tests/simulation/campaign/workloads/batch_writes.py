@@ -67,9 +67,7 @@ class BatchWrites(Service):
             group.ended_one(task, is_read=False)
             if task.outcome is Outcome.DONE:
                 if task.result not in (0, self.site.load.group_keys):
-                    self.site.broken(
-                        "batch_writes", f"{task}: {task.result} keys, but all keys are written together"
-                    )
+                    self.site.broken("batch_writes", f"{task}: {task.result} keys, but all keys are written together")
                 task.answered(task.result > 0)
             elif task.outcome is Outcome.REFUSED:
                 task.refused()
@@ -84,9 +82,7 @@ class BatchWrites(Service):
         def ended(task: Task) -> None:
             group.ended_one(task, is_read=True)
             if task.outcome is Outcome.DONE and task.result not in (0, self.site.load.group_keys):
-                self.site.broken(
-                    "batch_writes", f"{task}: {task.result} keys, but all keys are written together"
-                )
+                self.site.broken("batch_writes", f"{task}: {task.result} keys, but all keys are written together")
 
         operation = self.site.map(group.name, worker, stream)._len_gen()
         self.site.begin(worker, self.name, f"len of {group.name}", operation, ended)
@@ -126,18 +122,14 @@ class BatchWrites(Service):
             record=record,
         )
 
-    def _common(
-        self, who: object, name: str, found: list[tuple[Any, Any]], expected: list[str]
-    ) -> int | None:
+    def _common(self, who: object, name: str, found: list[tuple[Any, Any]], expected: list[str]) -> int | None:
         """Return the common value of the expected keys, or None if there are no keys."""
         site = self.site
         if not found:
             return None
         seen = {key: item[0] if type(item) is list else item for key, item in found}
         if len(set(seen.values())) != 1 or [key for key, _ in found] != expected:
-            site.broken(
-                "batch_writes", f"{who} sees {seen}, which is not the state of {expected} at any revision"
-            )
+            site.broken("batch_writes", f"{who} sees {seen}, which is not the state of {expected} at any revision")
         value = seen[expected[0]]
         site.saw(value, name, who)
         return int(value)

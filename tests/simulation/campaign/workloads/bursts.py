@@ -33,18 +33,12 @@ class Bursts(Service):
         process, site = worker.process, self.site
 
         def burst(kind: RequestKind, bodies: list[bytes]) -> Together:
-            return Together(
-                [Request(kind, body, process.clock() + process.request_timeout_ms) for body in bodies]
-            )
+            return Together([Request(kind, body, process.clock() + process.request_timeout_ms) for body in bodies])
 
         def burst_gen(task: Task) -> OpGen[None]:
             values = [b"%d.%d" % (site.world.now, number) + PADDING for number in range(WRITES)]
-            writes = yield burst(
-                RequestKind.COMMAND, [Maps.put.encode(MAP, b"key", value) for value in values]
-            )
-            revisions = [
-                commands.decode_reply(write.value)[0] for write in writes if isinstance(write, Success)
-            ]
+            writes = yield burst(RequestKind.COMMAND, [Maps.put.encode(MAP, b"key", value) for value in values])
+            revisions = [commands.decode_reply(write.value)[0] for write in writes if isinstance(write, Success)]
             if not revisions:
                 return
             counters = site.world.leader.kernel.scheduler.counters if site.world.leader else {}

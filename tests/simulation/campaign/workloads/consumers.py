@@ -52,8 +52,9 @@ class _Evicted(consumers.GroupWorker):
 
 class Consumers:
     """
-    Checked: no event is handled or acknowledged before the earlier ones of its partition are handled or parked. Only a present
-    worker writes, and takes no partition from another one. Positions never go back. In the end the group has all events.
+    Checked: no event is handled or acknowledged before the earlier ones of its partition are handled or parked. Only a
+    present worker writes, and takes no partition from another one. Positions never go back. In the end the group has
+    all events.
 
     Args:
         known: Returns position and stream of the events of this type that anybody has seen, and nobody will delete.
@@ -63,9 +64,7 @@ class Consumers:
         self._site = site
         self._type = type
         self._known = known
-        self._after = (
-            1  # the events up to here are skipped. After 0, the group would not notice dropped events
-        )
+        self._after = 1  # the events up to here are skipped. After 0, the group would not notice dropped events
         self._workers = 0
         self._busy: dict[Worker, None] = {}
         self._last: consumers.GroupWorker | None = None
@@ -86,12 +85,8 @@ class Consumers:
         if worker not in self._busy:
             self._busy[worker] = None
             is_replay = stream.random() < 0.2
-            operation = (
-                self._replay_gen(worker) if is_replay else self._work_gen(worker, stream.choice(ROUNDS))
-            )
-            self._site.begin(
-                worker, "event_streams", "replay" if is_replay else "consume", operation, self._ended
-            )
+            operation = self._replay_gen(worker) if is_replay else self._work_gen(worker, stream.choice(ROUNDS))
+            self._site.begin(worker, "event_streams", "replay" if is_replay else "consume", operation, self._ended)
 
     def _ended(self, task: Task) -> None:
         del self._busy[task.worker]
@@ -164,9 +159,7 @@ class Consumers:
             self._check_done(worker, partition, newest)
             self._check_claims(group, partition)
         if self._skipped:
-            self._site.broken(
-                "consumers", f"the group went on without the events at {sorted(set(self._skipped))}"
-            )
+            self._site.broken("consumers", f"the group went on without the events at {sorted(set(self._skipped))}")
 
     def _check_claims(self, group: _ConsumerGroup, partition: str) -> None:
         site, contents, place = self._site, self._site.contents, group._spec.claims.place
@@ -178,8 +171,6 @@ class Consumers:
                 if contents.first_revision({place(owner): None}, revision) != revision
             }
             if after.position < before.position or present != {after.owner or before.owner}:
-                site.broken(
-                    "consumers", f"entry {revision} makes {after} of {before}; present: {sorted(present)}"
-                )
+                site.broken("consumers", f"entry {revision} makes {after} of {before}; present: {sorted(present)}")
             if not after.owner:
                 site.marks.hit("consumer_gave_up_partition")

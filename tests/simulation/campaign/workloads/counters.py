@@ -54,16 +54,11 @@ class Counters(Service):
                 attempt.base = self._saw(counter, found, attempt.floor, task)
             elif attempt.floor and site.are_reads_current:
                 site.broken(
-                    "counters",
-                    f"{task} does not find {counter.name}, but it was at least {attempt.floor} before",
+                    "counters", f"{task} does not find {counter.name}, but it was at least {attempt.floor} before"
                 )
             attempt.is_sent = True
             expected = ABSENT if found is None else found
-            return (
-                yield from handle._compare_and_set_gen(
-                    counter.name, expected, [attempt.base + 1, value], None
-                )
-            )
+            return (yield from handle._compare_and_set_gen(counter.name, expected, [attempt.base + 1, value], None))
 
         def ended(task: Task) -> None:
             outcome = task.outcome
@@ -84,10 +79,7 @@ class Counters(Service):
         number, value = found
         self.site.saw(value, counter.name, who)
         if number < floor and self.site.are_reads_current:
-            self.site.broken(
-                "counters",
-                f"{who} read {number} from {counter.name}, but it was at least {floor} before",
-            )
+            self.site.broken("counters", f"{who} read {number} from {counter.name}, but it was at least {floor} before")
         self._made(counter, number, value, who)
         return int(number)
 

@@ -1,4 +1,8 @@
-"""Event streams: processes append, read, subscribe and change aggregates. Events are deleted or dropped now and then."""
+"""
+Event streams: processes append, read, subscribe and change aggregates.
+
+Events are deleted or dropped now and then.
+"""
 
 from __future__ import annotations
 
@@ -74,10 +78,10 @@ def _read_gen(reading: _Reading) -> OpGen[list[Event]]:
 
 class EventStreams(Service):
     """
-    Checked: an event has one position, version and content for ever, whoever reads it, and wherever. Positions and versions
-    have no gaps. Each event is appended once, even if its append was repeated. What was acknowledged is there at the end,
-    unless it was deleted or dropped. A subscription has returned every event of its category, in order. All states of the
-    aggregate are prefixes of one history, whether they come from events, a snapshot or a cache.
+    Checked: an event has one position, version and content for ever, whoever reads it, and wherever. Positions and
+    versions have no gaps. Each event is appended once, even if its append was repeated. What was acknowledged is there
+    at the end, unless it was deleted or dropped. A subscription has returned every event of its category, in order. All
+    states of the aggregate are prefixes of one history, whether they come from events, a snapshot or a cache.
     """
 
     name = "event_streams"
@@ -136,9 +140,7 @@ class EventStreams(Service):
     def _append(self, worker: Worker, stream: RandomStream) -> None:
         site = self.site
         name = stream.choice(STREAMS)
-        values = [
-            site.new_value(name, f"an append by {worker.name}") for _ in range(stream.choice((1, 1, 2, 5)))
-        ]
+        values = [site.new_value(name, f"an append by {worker.name}") for _ in range(stream.choice((1, 1, 2, 5)))]
         expected = stream.choice((ANY, EXISTS, self._versions[name], self._versions[name]))
         self._try_to_append(worker, name, values, expected, attempts=ATTEMPTS_MAX)
 
@@ -163,9 +165,7 @@ class EventStreams(Service):
         value = site.new_value(name, f"an append by {worker.name}")
         self._try_to_append(worker, name, [value], ANY, attempts=ATTEMPTS_MAX)
 
-    def _try_to_append(
-        self, worker: Worker, name: str, values: list[int], expected: int, attempts: int
-    ) -> None:
+    def _try_to_append(self, worker: Worker, name: str, values: list[int], expected: int, attempts: int) -> None:
         site = self.site
         handle = _StreamBase(worker.process, name)
         events = [(TYPE, {"value": value}) for value in values]
@@ -229,14 +229,10 @@ class EventStreams(Service):
         """Compare an event with what is known of its position."""
         known = self._events.setdefault(position, place)
         if known != place:
-            self.site.broken(
-                "events", f"{who} found {place} at position {position}, where {known} was before"
-            )
+            self.site.broken("events", f"{who} found {place} at position {position}, where {known} was before")
         other = self._positions.setdefault(place.value, position)
         if other != position:
-            self.site.broken(
-                "events", f"{who} found {place} at position {position}, and it is at {other}, too"
-            )
+            self.site.broken("events", f"{who} found {place} at position {position}, and it is at {other}, too")
         if place.value > 0:
             self.site.saw(place.value, place.stream, who)
 
@@ -274,9 +270,7 @@ class EventStreams(Service):
             if versions and versions != list(range(versions[0], versions[-1] + 1)):
                 site.broken("events", f"{task} has gaps: {versions}")
             if least > after and (not versions or versions[0] != after + 1 or versions[-1] < least):
-                site.broken(
-                    "events", f"{task} found versions {versions} after {after}, but {least} was there"
-                )
+                site.broken("events", f"{task} found versions {versions} after {after}, but {least} was there")
 
         site.begin(worker, self.name, f"read {name} after {after}", _read_gen(reading), ended)
 
@@ -333,9 +327,7 @@ class EventStreams(Service):
                     subscriber.first = task.result[0].position if task.result else subscription.position + 1
                 for event in task.result:
                     if event.position <= subscriber.position:
-                        site.broken(
-                            "events", f"{task} goes back from {subscriber.position} to {event.position}"
-                        )
+                        site.broken("events", f"{task} goes back from {subscriber.position} to {event.position}")
                     self._saw_event(event, task)
                     subscriber.seen.append(event.position)
                     subscriber.position = event.position
@@ -374,9 +366,7 @@ class EventStreams(Service):
             versions[event.stream] += 1
         lost = [value for value in self._acknowledged if self._positions[value] > newest]
         if lost or max(self._events, default=0) > newest:
-            broken(
-                "events", f"events behind position {newest} are gone; acknowledged values among them: {lost}"
-            )
+            broken("events", f"events behind position {newest} are gone; acknowledged values among them: {lost}")
         for name, subscriber in self._subscribers.items():
             wanted = [
                 position
@@ -389,12 +379,6 @@ class EventStreams(Service):
             seen = [position for position in subscriber.seen if not self._is_perhaps_deleted(position)]
             if seen != wanted:
                 missing = sorted(set(wanted) ^ set(seen))
-                broken(
-                    "events",
-                    f"the subscription of {name} to {subscriber.category} has missed events: {missing}",
-                )
+                broken("events", f"the subscription of {name} to {subscriber.category} has missed events: {missing}")
             if subscriber.skipped and subscriber.skipped[-1].stop > first:
-                broken(
-                    "events",
-                    f"the subscription of {name} was told that events are gone which are still there",
-                )
+                broken("events", f"the subscription of {name} was told that events are gone which are still there")

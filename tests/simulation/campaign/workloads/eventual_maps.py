@@ -75,7 +75,8 @@ def _strategy(place: Place) -> Strategy:
 
 class EventualMaps(Service):
     """
-    The state of a key at the end must contain every state that was safe, whatever the strategy: merging them changes nothing.
+    The state of a key at the end must contain every state that was safe, whatever the strategy: merging them changes
+    nothing.
 
     A flushed write is safe while a running member or a disk has it.
     """
@@ -127,9 +128,7 @@ class EventualMaps(Service):
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
-                self._flushed += [
-                    (place, state) for place, state in task.result.items() if self._lasts(place, state)
-                ]
+                self._flushed += [(place, state) for place, state in task.result.items() if self._lasts(place, state)]
 
         self.site.begin(worker, self.name, f"write {key} ({strategy.name})", write_gen, ended)
 
@@ -199,9 +198,7 @@ class EventualMaps(Service):
         """The keys that each running process shows."""
         processes = [process for process in self.site.world.processes.values() if process.is_up]
         return {
-            process.name: {
-                place: state for place, state in _contents(process) if _strategy(place).is_live(state)
-            }
+            process.name: {place: state for place, state in _contents(process) if _strategy(place).is_live(state)}
             for process in processes
         }
 
@@ -239,20 +236,13 @@ class EventualMaps(Service):
             if strategy.is_live(state):
                 if not self._forgets and strategy.merge(found, state) != found:
                     self._broken(place, "has lost a safe write", found, state)
-            elif (
-                self._are_clocks_right
-                and found
-                and strategy.is_live(found)
-                and strategy.merge(state, found) == state
-            ):
+            elif self._are_clocks_right and found and strategy.is_live(found) and strategy.merge(state, found) == state:
                 self._broken(place, "has come back after its deletion", found, state)
         self._judge_facts(final)
 
     def _judge_facts(self, final: dict[Place, bytes]) -> None:
         known = {**self._flushed_facts, **self._facts}
-        counters = [
-            (place, state) for place, state in final.items() if isinstance(_strategy(place), CounterStrategy)
-        ]
+        counters = [(place, state) for place, state in final.items() if isinstance(_strategy(place), CounterStrategy)]
         total = sum(CounterStrategy().value(state) for _, state in counters)
         if not 0 <= total <= self._adds:
             self.site.broken("eventual_maps", f"the counters have the sum {total} after {self._adds} adds")

@@ -71,9 +71,7 @@ class ExpiringKeys(Service):
         for _ in range(ATTEMPTS_MAX):
             keys = yield from self.site.map(MAP, worker)._keys_gen()
             self._left = {
-                key: lease
-                for key in keys
-                if (lease := leases[key]).expiry.ttl_ms is not None or lease.worker.is_ended
+                key: lease for key in keys if (lease := leases[key]).expiry.ttl_ms is not None or lease.worker.is_ended
             }
             if not self._left:
                 break

@@ -1,8 +1,8 @@
 """Ids: each process mints them in windows that the cluster grants. Every id is compared with all earlier ones.
 
-Each process has handles for some of three generators: one with many workers, one with few workers and short windows, and one
-with a wrong clock. Ids are minted in *series*, one by one or in blocks, most of them without a request. Handles are closed, and
-end with their processes.
+Each process has handles for some of three generators: one with many workers, one with few workers and short windows,
+and one with a wrong clock. Ids are minted in *series*, one by one or in blocks, most of them without a request. Handles
+are closed, and end with their processes.
 
 The replies to a process tell which windows it has, so each id can be checked at once. The model of the log is in
 `tests.simulation.checks.model`.
@@ -231,12 +231,7 @@ class Ids(Service):
             worker.process.start_operation(self._watched(handle, operation))
 
         handle.ids = _IdsBase(
-            worker.process,
-            generator.name,
-            generator.layout,
-            generator.window_ms,
-            clock_ns=handle.clock_ns,
-            begin=begin,
+            worker.process, generator.name, generator.layout, generator.window_ms, clock_ns=handle.clock_ns, begin=begin
         )
         return handle
 
@@ -269,7 +264,11 @@ class Ids(Service):
             self.site.world.after(1 + stream.randint(0, series.gap_ms), self._continue, series, stream)
 
     def _mint(self, series: _Series, stream: RandomStream) -> bool:
-        """Mint as the API does: at once if possible, otherwise by an operation that waits. Return whether it was at once."""
+        """
+        Mint as the API does: at once if possible, otherwise by an operation that waits.
+
+        Return whether it was at once.
+        """
         handle, count = series.handle, series.block
         minter = handle.ids._minter
         try:
@@ -289,7 +288,8 @@ class Ids(Service):
         if window is None or info.worker != window.worker or layout.on_overflow != "borrow":
             return False
         last = handle.generator.parts(max(handle.last, 0))[0] >> layout.sequence_bits
-        # If the clock stepped back after the request, it is before the window. Time is borrowed from the window as well.
+        # If the clock stepped back after the request, it is before the window. Time is borrowed from the window as
+        # well.
         first = max(last, window.begin)
         is_within = max(info.now_unit, first) + 2 < window.until
         return is_within and first - info.now_unit < 1000 // layout.unit_ms - 2
@@ -320,12 +320,8 @@ class Ids(Service):
             if not worker.is_ended:
                 self._later(series, stream)
 
-        what = (
-            f"{count or 1} of {handle.generator.name}, for want of {'a window' if is_for_window else 'time'}"
-        )
-        self.site.begin(
-            worker, self.name, what, lambda _: handle.ids._mint_many_gen(count or 1), ended, cost=0
-        )
+        what = f"{count or 1} of {handle.generator.name}, for want of {'a window' if is_for_window else 'time'}"
+        self.site.begin(worker, self.name, what, lambda _: handle.ids._mint_many_gen(count or 1), ended, cost=0)
 
     def _check_ids(self, handle: Handle, numbers: Sequence[int], floor: int) -> None:
         """Compare new ids with all earlier ones. `floor` is the greatest id that was complete when this call began."""
@@ -338,10 +334,7 @@ class Ids(Service):
             self.site.broken(check, f"{len(numbers)} ids from {first} to {last} of {handle}: {why}")
 
         if not 0 <= first <= last < 1 << 63 or worker != worker_of_last or end - start != len(numbers) - 1:
-            broken(
-                "ids",
-                f"not a block of one worker: ticks {start} to {end}, workers {worker} and {worker_of_last}",
-            )
+            broken("ids", f"not a block of one worker: ticks {start} to {end}, workers {worker} and {worker_of_last}")
         if first <= floor:
             broken("ids", f"not above {floor}, which this process minted before")
         handle.last = max(handle.last, last)
@@ -386,9 +379,7 @@ class Ids(Service):
                     operation.close()
                     raise
                 except BaseException as error:
-                    self.site.known += args[0] != IdWindows.return_.number and isinstance(
-                        error, DefiniteError
-                    )
+                    self.site.known += args[0] != IdWindows.return_.number and isinstance(error, DefiniteError)
                     if args[0] == IdWindows.renew.number and isinstance(error, NotHolder):
                         self.site.marks.hit("id_lease_lapsed")
                     step = operation.throw(error)
@@ -457,9 +448,7 @@ class Ids(Service):
                 used = [end for end, who in self._ends(generator, worker) if who is handle]
                 last = (max(used) - 1) >> generator.layout.sequence_bits if used else -1
                 if last >= max(used_until, window.begin):
-                    self.site.broken(
-                        "ids", f"{window} is returned from {used_until} on, but was used until {last}"
-                    )
+                    self.site.broken("ids", f"{window} is returned from {used_until} on, but was used until {last}")
                 window.until = max(window.begin, min(window.until, used_until))
 
     @staticmethod
@@ -579,12 +568,12 @@ class Ids(Service):
 
     @property
     def is_quiet(self) -> bool:
-        return not any(
-            handle.ids._asking for handles in self._handles.values() for handle in handles.values()
-        )
+        return not any(handle.ids._asking for handles in self._handles.values() for handle in handles.values())
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        """Check the generator with few workers: after all windows have ended, all workers are free, and there are no more."""
+        """
+        Check the generator with few workers: after all windows have ended, all workers are free, and there are no more.
+        """
         generator = self._generators[1]
         set_back_ms = self.site.world.observer.date_set_back_ms  # leases last so much longer
         if not generator.windows or max(generator.stretch_ms, set_back_ms) > 5000:

@@ -44,10 +44,7 @@ class Inserts(Service):
 
         def ended(task: Task) -> None:
             if isinstance(task.error, KeyExists):
-                site.broken(
-                    "inserts",
-                    f"{task}: no other operation inserts this key, so the insert was executed twice",
-                )
+                site.broken("inserts", f"{task}: no other operation inserts this key, so the insert was executed twice")
             site.wrote(value, task.outcome, task)
             if task.outcome is Outcome.DONE:
                 self._acknowledged.append(value)
@@ -84,6 +81,4 @@ class Inserts(Service):
             site.saw(value, key, "the final read")
         for value in self._acknowledged:
             if f"u{value}" not in self._final:
-                site.broken(
-                    "inserts", f"the acknowledged insert of u{value} by {site.writes[value].who} was lost"
-                )
+                site.broken("inserts", f"the acknowledged insert of u{value} by {site.writes[value].who} was lost")

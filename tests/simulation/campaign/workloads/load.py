@@ -17,8 +17,8 @@ class Load:
     The load of all applications in a run.
 
     Args:
-        operations_per_second: API operations begun in a simulated second, in all processes together. There are fewer only
-            when processes reach `outstanding_max`.
+        operations_per_second: API operations begun in a simulated second, in all processes together. There are fewer
+            only when processes reach `outstanding_max`.
         outstanding_max: Limit of unfinished operations and held locks in one process.
         weights: Relative frequency of each service, by name. Services without a weight are not used.
         keys: Number of registers in use. The first one gets the share `hot_share` of the operations.

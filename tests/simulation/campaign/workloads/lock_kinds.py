@@ -39,9 +39,9 @@ class _Hold(NamedTuple):
 
 class LockKinds(Service):
     """
-    Checked from outside: no more holders rely on a lock than each of them permits. The tokens of a lock rise. A guarded write
-    is not applied after the next exclusive holder has the lock. After a break, no earlier holder relies on the lock. In the end
-    every lock is free.
+    Checked from outside: no more holders rely on a lock than each of them permits. The tokens of a lock rise. A guarded
+    write is not applied after the next exclusive holder has the lock. After a break, no earlier holder relies on the
+    lock. In the end every lock is free.
     """
 
     name = "lock_kinds"
@@ -59,14 +59,10 @@ class LockKinds(Service):
         stream = worker.stream(self.site, self.name)
         usual = stream.choice(KINDS)
         name = stream.choice(NAMES)
-        kinds = [usual] * stream.randint(1, 3) + [stream.choice((*KINDS, "write", "break"))] * stream.randint(
-            0, 1
-        )
+        kinds = [usual] * stream.randint(1, 3) + [stream.choice((*KINDS, "write", "break"))] * stream.randint(0, 1)
         for thread, kind in enumerate(kinds):
             operation = self._thread_gen(worker, stream, kind, name)
-            self.site.begin(
-                worker, self.name, f"{kind} of {name}", operation, self._ended, cost=int(not thread)
-            )
+            self.site.begin(worker, self.name, f"{kind} of {name}", operation, self._ended, cost=int(not thread))
 
     def _ended(self, task: Task) -> None:
         if isinstance(task.error, LockCancelled):
@@ -103,8 +99,7 @@ class LockKinds(Service):
         grant = Acquisition(spec, stream.choice((0, 0.05, 2.0, 2.0, 5.0)))
         if stream.random() < 0.1:
             site.world.after(
-                stream.randint(0, 200),
-                lambda: grant.cancel() if process.is_up and not process.is_paused else None,
+                stream.randint(0, 200), lambda: grant.cancel() if process.is_up and not process.is_paused else None
             )
         yield from grant.acquire_gen()
         stay = _Hold(worker, grant)
@@ -147,9 +142,7 @@ class LockKinds(Service):
     def _write(self, stay: _Hold, stream: RandomStream) -> None:
         process = stay.worker.process
         if process.is_up and not process.is_paused and not self.site.is_stopped:
-            self.site.begin(
-                stay.worker, self.name, f"write of {stay}", self._write_gen(stay, stream), self._ended
-            )
+            self.site.begin(stay.worker, self.name, f"write of {stay}", self._write_gen(stay, stream), self._ended)
 
     def _write_gen(self, stay: _Hold, stream: RandomStream) -> OpGen[None]:
         site, (worker, grant) = self.site, stay

@@ -1,7 +1,7 @@
 """Locks: acquired, held, used to guard writes, released and lost. Holders are checked all the time.
 
-Three promises are checked from outside. By their own clocks, no two holders rely on the same lock at the same time. Tokens
-rise. Data guarded by tokens never goes back. The first promise needs bounded clocks, the others always hold.
+Three promises are checked from outside. By their own clocks, no two holders rely on the same lock at the same time.
+Tokens rise. Data guarded by tokens never goes back. The first promise needs bounded clocks, the others always hold.
 """
 
 from __future__ import annotations
@@ -338,9 +338,7 @@ class Locks(Service):
             if not hold.worker.is_ended:
                 self._wait_for_next_use(hold, stream)
 
-        site.begin(
-            hold.worker, self.name, f"info of {name}", info_gen(hold.grant.spec), ended, client=hold.client
-        )
+        site.begin(hold.worker, self.name, f"info of {name}", info_gen(hold.grant.spec), ended, client=hold.client)
 
     def _release(self, hold: Hold, stream: RandomStream) -> None:
         site, worker = self.site, hold.worker
@@ -377,9 +375,7 @@ class Locks(Service):
                 process = worker.process
                 is_valid = view.is_valid(process.clock()) and process.is_up
                 if is_valid and site.are_clocks_bounded:
-                    site.broken(
-                        "locks", f"{task}: the cluster says that the lock was lost, but its session is valid"
-                    )
+                    site.broken("locks", f"{task}: the cluster says that the lock was lost, but its session is valid")
             ended(task)
 
         site.begin(
@@ -427,9 +423,7 @@ class Locks(Service):
 
     def _saw_guarded(self, who: object, name: str, token: int, floor: int) -> None:
         if token < floor:
-            self.site.broken(
-                "guards", f"{who}: the guarded value went back to {token}; it was {floor} before"
-            )
+            self.site.broken("guards", f"{who}: the guarded value went back to {token}; it was {floor} before")
         if token and token not in self._tokens:
             self.site.broken("guards", f"{who}: token {token} was never granted")
         self._accepted[name] = max(self._accepted[name], token)

@@ -22,8 +22,8 @@ CHANGES_KEPT: Final = (0, 3, 10)
 
 class MapHistory(Service):
     """
-    Checked: a map that is read at an earlier revision has the values that it had then. The history of a key has all its changes
-    from the newest one back to the oldest that is kept, without a gap.
+    Checked: a map that is read at an earlier revision has the values that it had then. The history of a key has all its
+    changes from the newest one back to the oldest that is kept, without a gap.
     """
 
     name = "map_history"

@@ -84,9 +84,7 @@ class MapTransactions(Service):
         super().__init__(site)
         self._items = ITEMS[: site.world.choices.stream("map_transactions").choice((1, 2, 2, 4))]
         self._moves = {item: [0, 0] for item in ITEMS}  # acknowledged; of unknown outcome
-        self._maps = [
-            _ItemMap(ImpatientNode(lambda: 0, 0), name) for name in MAPS
-        ]  # only to compute their places
+        self._maps = [_ItemMap(ImpatientNode(lambda: 0, 0), name) for name in MAPS]  # only to compute their places
 
     def begin(self, worker: Worker) -> None:
         stream = worker.stream(self.site, self.name)
@@ -155,9 +153,7 @@ class MapTransactions(Service):
         yield from maps[0]._clear_gen()
         return found
 
-    def _put_gen(
-        self, item_map: _ItemMap, taken: dict[str, Any], move: _Move, stream: RandomStream
-    ) -> OpGen[None]:
+    def _put_gen(self, item_map: _ItemMap, taken: dict[str, Any], move: _Move, stream: RandomStream) -> OpGen[None]:
         values = {item: move.value(item, before) for item, before in taken.items()}
         if stream.random() < 0.3:
             yield from item_map._update_gen(values, {})
@@ -166,9 +162,7 @@ class MapTransactions(Service):
             try:
                 yield from item_map._insert_gen(item, value, None)
             except KeyExists:
-                self.site.broken(
-                    "map_transactions", f"{item!r} was taken from another map, and {item_map.name} has it"
-                )
+                self.site.broken("map_transactions", f"{item!r} was taken from another map, and {item_map.name} has it")
 
     def _read_own_gen(self, maps: list[_ItemMap], move: _Move) -> OpGen[None]:
         """A transaction sees what it has written, and nothing that it has removed."""
@@ -240,16 +234,13 @@ class MapTransactions(Service):
             count = (yield from item_map._len_gen()) if stream.random() < 0.3 else None
             found = dict((yield from item_map._items_gen()))
             if count not in (None, len(found)):
-                self.site.broken(
-                    "map_transactions", f"{item_map.name} has {count} items, and these are all: {found}"
-                )
+                self.site.broken("map_transactions", f"{item_map.name} has {count} items, and these are all: {found}")
         return self._as_stored(item_map, found)
 
     def _as_stored(self, item_map: _ItemMap, found: dict[str, Any]) -> Found:
         values = {item: found.get(item) for item in (*ITEMS, *found)}
         return {
-            item_map.place(item): None if value is None else item_map._encode(value)
-            for item, value in values.items()
+            item_map.place(item): None if value is None else item_map._encode(value) for item, value in values.items()
         }
 
     def _saw(self, who: object, found: Found, since: int) -> None:
@@ -276,9 +267,7 @@ class MapTransactions(Service):
                 return
             if is_count:
                 places = [item_map.place(item) for item in ITEMS]
-                is_right = contents.was(
-                    places, lambda values: len(places) - values.count(None) == task.result, since
-                )
+                is_right = contents.was(places, lambda values: len(places) - values.count(None) == task.result, since)
             else:
                 is_right = contents.were_together(self._as_stored(item_map, dict(task.result)), since)
             if not is_right:

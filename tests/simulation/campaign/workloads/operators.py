@@ -1,4 +1,8 @@
-"""Operators transfer the leadership and take backups. At the end, each backup is restored, as if the cluster were lost."""
+"""
+Operators transfer the leadership and take backups.
+
+At the end, each backup is restored, as if the cluster were lost.
+"""
 
 from __future__ import annotations
 
@@ -66,17 +70,14 @@ class Operators(Service):
             machine.check_invariants()
             if not revision_min <= machine.applied_index == task.result:
                 site.broken(
-                    "backups",
-                    f"{task} has the state of {machine.applied_index}, and began after {revision_min}",
+                    "backups", f"{task} has the state of {machine.applied_index}, and began after {revision_min}"
                 )
             for position in range(machine.kind(Streams).first, machine.kind(Streams).next):
                 if StoredEvent.unpack(events.read(position, 1, 0)[0]).position != position:
                     site.broken("backups", f"{task} has another event at position {position}")
             self._states.append(machine)
 
-        self._backups.append(
-            site.begin(worker, self.name, "backup", pieces_gen(worker.process, pieces.append), ended)
-        )
+        self._backups.append(site.begin(worker, self.name, "backup", pieces_gen(worker.process, pieces.append), ended))
 
     def judge(self) -> None:
         site = self.site
@@ -92,9 +93,7 @@ class Operators(Service):
             return  # a restore would refuse it
         ids_until_ms = original.date_ms + lead_ms + original.limits.ids_window_ms_max
         before = original
-        for machine in reversed(
-            self._states
-        ):  # each restored cluster is lost in turn, and an older backup follows
+        for machine in reversed(self._states):  # each restored cluster is lost in turn, and an older backup follows
             now_ms += 1
             skip_ahead(machine, now_ms, now_ms + ahead_ms)
             machine.check_invariants()

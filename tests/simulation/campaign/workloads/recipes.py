@@ -1,4 +1,6 @@
-"""Processes that meet: in a group, in an election, at a barrier, at a latch, and for a job that runs once per period."""
+"""
+Processes that meet: in a group, in an election, at a barrier, at a latch, and for a job that runs once per period.
+"""
 
 from __future__ import annotations
 
@@ -159,9 +161,7 @@ class Recipes(Service):
             now_ms = world.now
             for other in self._wins:
                 if now_ms - min(began_ms, other[0]) < shortest_ms(world, PERIOD_MS):
-                    self.site.broken(
-                        "once per", f"two callers have won, within {other} and {began_ms, now_ms}"
-                    )
+                    self.site.broken("once per", f"two callers have won, within {other} and {began_ms, now_ms}")
             self._wins.append((began_ms, now_ms))
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:

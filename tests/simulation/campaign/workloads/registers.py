@@ -22,8 +22,8 @@ class Registers(Service):
     """
     put, get, get_versioned, delete, insert, pop, setdefault and compare_and_set on a few keys.
 
-    In the history, an insert is a cas from nothing. A pop is a cas to nothing, or a get that found nothing. A setdefault
-    is a cas from nothing, or a get.
+    In the history, an insert is a cas from nothing. A pop is a cas to nothing, or a get that found nothing. A
+    setdefault is a cas from nothing, or a get.
     """
 
     name = "registers"
@@ -59,20 +59,14 @@ class Registers(Service):
                 task.refused()
 
         operation = self.site.map(MAP, worker, stream)._put_gen(key.name, value, None)
-        self.site.begin(
-            worker, self.name, f"put of {value}", operation, ended, record=("put", key.name, value)
-        )
+        self.site.begin(worker, self.name, f"put of {value}", operation, ended, record=("put", key.name, value))
 
     def _acknowledged_at(self, task: Task, value: int, floor: int) -> None:
         write, revision = self.site.writes[value], task.result
         if revision <= floor:
-            self.site.broken(
-                "registers", f"{task}: revision {revision}, but {floor} was returned before it began"
-            )
+            self.site.broken("registers", f"{task}: revision {revision}, but {floor} was returned before it began")
         if write.revision not in (0, revision):
-            self.site.broken(
-                "registers", f"{task}: revision {revision}, but the value was read at {write.revision}"
-            )
+            self.site.broken("registers", f"{task}: revision {revision}, but the value was read at {write.revision}")
         write.revision = revision
         self._revision = max(self._revision, revision)
 
@@ -134,15 +128,10 @@ class Registers(Service):
                 task.refused()
 
         operation = self.site.map(MAP, worker, stream)._compare_and_set_gen(
-            key.name,
-            ABSENT if expected is None else expected,
-            ABSENT if value is None else value,
-            None,
+            key.name, ABSENT if expected is None else expected, ABSENT if value is None else value, None
         )
         what = f"cas from {expected} to {value}"
-        self.site.begin(
-            worker, self.name, what, operation, ended, record=("cas", key.name, [expected, value])
-        )
+        self.site.begin(worker, self.name, what, operation, ended, record=("cas", key.name, [expected, value]))
 
     def _delete(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
@@ -204,9 +193,7 @@ class Registers(Service):
             if found is not None:
                 write = self.site.writes[found.value]
                 if write.revision not in (0, found.mod_revision):
-                    self.site.broken(
-                        "registers", f"{task}: the value was written at revision {write.revision}"
-                    )
+                    self.site.broken("registers", f"{task}: the value was written at revision {write.revision}")
                 write.revision = found.mod_revision
                 if not 0 < found.create_revision <= found.mod_revision or found.version < 1:
                     self.site.broken("registers", f"{task}: impossible revisions")
@@ -214,9 +201,7 @@ class Registers(Service):
         operation = self.site.map(MAP, worker, stream)._get_versioned_gen(key.name)
         self._begin_read(worker, key, "get_versioned", operation, ended)
 
-    def _begin_read(
-        self, worker: Worker, key: Key, what: str, operation: Any, ended: Callable[[Task], None]
-    ) -> None:
+    def _begin_read(self, worker: Worker, key: Key, what: str, operation: Any, ended: Callable[[Task], None]) -> None:
         record = ("get", key.name, None) if self.site.are_reads_current else None
         self.site.begin(worker, self.name, f"{what} of {key.name}", operation, ended, record=record)
 

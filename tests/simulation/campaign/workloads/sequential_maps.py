@@ -130,9 +130,7 @@ class SequentialMaps(Service):
 
     def _saw(self, reader: _Reader, floor: int, found: dict[Place, Any], what: str) -> None:
         site, contents = self.site, self.site.contents
-        encoded = {
-            place: None if value is None else reader.maps[0]._encode(value) for place, value in found.items()
-        }
+        encoded = {place: None if value is None else reader.maps[0]._encode(value) for place, value in found.items()}
         revision = contents.first_revision(encoded, floor)
         if revision is None:
             site.broken(

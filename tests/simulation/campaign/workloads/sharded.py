@@ -93,9 +93,7 @@ def _totals(cluster: Cluster) -> Projection:
 class Shop:
     """Run `work` in each application. At the end call `stop`, run `read_back` in one more, and call `judge`."""
 
-    def __init__(
-        self, world: World, load: Load, history: HistoryWriter, marks: Marks, ttls: list[Ttls]
-    ) -> None:
+    def __init__(self, world: World, load: Load, history: HistoryWriter, marks: Marks, ttls: list[Ttls]) -> None:
         self._ttls = ttls  # of each shard
         self.operations = 0
         self.is_read = False
@@ -196,9 +194,7 @@ class Shop:
     def _get(self, cluster: Cluster, tag: str) -> None:
         site, begin_ns = self._site, self._site.time_ns()
         value = cluster.map(tag).get("value")
-        site.history.ok(
-            site.history.invoke(f"get {begin_ns}", "get", tag, None, begin_ns), value, site.time_ns()
-        )
+        site.history.ok(site.history.invoke(f"get {begin_ns}", "get", tag, None, begin_ns), value, site.time_ns())
 
     def _count(self, cluster: Cluster, tag: str) -> None:
         name = f"counts-{tag}"
@@ -289,12 +285,7 @@ class Shop:
 
     def judge(self) -> Verdict:
         for order, count in self._book.accounts.items():
-            found = (
-                count,
-                self._in_maps.count(order),
-                self._in_streams.count(order),
-                self._told.get(order, count),
-            )
+            found = (count, self._in_maps.count(order), self._in_streams.count(order), self._told.get(order, count))
             if len(set(found)) > 1:
                 self.broken("one outcome", f"database, map, stream and caller have {order} so often: {found}")
         verdict = check(self._site.history.operations, steps_max=STEPS_MAX)

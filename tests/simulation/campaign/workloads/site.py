@@ -1,7 +1,7 @@
 """Shared parts of all services: running and recording operations, and knowledge about values.
 
-A *worker* is the application in one process. A *task* is one of its operations, until its outcome is known or the process
-has ended. The promises of a single service do not belong here.
+A *worker* is the application in one process. A *task* is one of its operations, until its outcome is known or the
+process has ended. The promises of a single service do not belong here.
 """
 
 from __future__ import annotations
@@ -15,12 +15,7 @@ from coordlib.api.maps.map import _MapBase
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, IndeterminateError, LeadershipLost
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.processes import (
-    ClientProcess,
-    ImpatientNode,
-    MemberProcess,
-    RunningOperation,
-)
+from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, MemberProcess, RunningOperation
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workloads.load import Load
@@ -92,9 +87,7 @@ class Task:
     At the end, `outcome` has the conclusion, and `result` or `error` the details.
     """
 
-    def __init__(
-        self, site: Site, worker: Worker, service: str, what: str, client: str, cost: int = 1
-    ) -> None:
+    def __init__(self, site: Site, worker: Worker, service: str, what: str, client: str, cost: int = 1) -> None:
         self.site = site
         self.worker = worker
         self.service = service
@@ -258,8 +251,7 @@ class Site:
             self.broken("values", f"{who} read {value} from {key}, but {write.who} wrote it to {write.key}")
         if write.outcome is Outcome.REFUSED:
             self.broken(
-                "definite errors",
-                f"{who} read {value} from {key}, but {write.who} got a definite error for its write",
+                "definite errors", f"{who} read {value} from {key}, but {write.who} got a definite error for its write"
             )
         if not write.is_seen:
             write.is_seen = True

@@ -1,7 +1,7 @@
 """Stores for simulated transactions: databases and services.
 
-A `Book` survives its processes: it has the accounts, and the state of each transaction's work (`Part`). The connections of a
-process end with it. A book reports every request that violates the rules of `coordlib.txn.branches` or a decision.
+A `Book` survives its processes: it has the accounts, and the state of each transaction's work (`Part`). The connections
+of a process end with it. A book reports every request that violates the rules of `coordlib.txn.branches` or a decision.
 
 `bank` decides about transfers and recovery.
 """
@@ -18,16 +18,7 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import resource_tag
 from coordlib.txn.journal import JournalRecord, MemoryJournal
 
-__all__ = [
-    "Book",
-    "Connection",
-    "FailingJournal",
-    "Judge",
-    "Ledger",
-    "LedgerHandler",
-    "Part",
-    "State",
-]
+__all__ = ["Book", "Connection", "FailingJournal", "Judge", "Ledger", "LedgerHandler", "Part", "State"]
 
 BALANCE: Final = 100
 
@@ -66,9 +57,7 @@ class Part:
         self.is_by_hand = False  # ended by an administrator, against the decision or not
 
     def __str__(self) -> str:
-        return (
-            f"{self.state} branch {self.bqual.hex()} of {self.gtid.hex()} in {self.book.name} {self.changes}"
-        )
+        return f"{self.state} branch {self.bqual.hex()} of {self.gtid.hex()} in {self.book.name} {self.changes}"
 
     def add(self, account: str, amount: int) -> None:
         """Change an account. The change is visible after the commit."""
@@ -132,9 +121,7 @@ class Book:
 
     def end(self, part: Part, commit: bool) -> Finish:
         """End a part, prepared or not."""
-        if part.state in (State.ACTIVE, State.READ_ONLY) or (
-            part.state == State.ROLLED_BACK and not part.was_prepared
-        ):
+        if part.state in (State.ACTIVE, State.READ_ONLY) or (part.state == State.ROLLED_BACK and not part.was_prepared):
             if commit:
                 self.judge.broken("branch rules", f"told to commit, but not prepared: {part}")
             part.state = State.ROLLED_BACK
@@ -344,8 +331,7 @@ class LedgerHandler:
         if before is not None:
             if before is not commit:
                 ledger.judge.broken(
-                    "atomic",
-                    f"{id.hex()} ends twice in {ledger.name} with different outcomes: {before}, {commit}",
+                    "atomic", f"{id.hex()} ends twice in {ledger.name} with different outcomes: {before}, {commit}"
                 )
             ledger.judge.hit("tx_obeyed_again")
             return
@@ -358,6 +344,4 @@ class LedgerHandler:
         for account, amount in changes.items():
             ledger.accounts[account] += amount
             if ledger.accounts[account] < 0:
-                ledger.judge.broken(
-                    "reservations", f"{account} is overdrawn by {part}, although it was reserved"
-                )
+                ledger.judge.broken("reservations", f"{account} is overdrawn by {part}, although it was reserved")

@@ -57,8 +57,8 @@ class Sums(Service):
                 if other is not task or not floor < task.result <= self._begun:
                     self.site.broken(
                         "sums",
-                        f"{task} makes the sum {task.result}. It was {floor} before, {self._begun} adds were begun, and "
-                        f"{other} made it {task.result}",
+                        f"{task} makes the sum {task.result}. It was {floor} before, {self._begun} adds were begun, "
+                        f"and {other} made it {task.result}",
                     )
                 self._floor = max(self._floor, task.result)
 
@@ -70,14 +70,10 @@ class Sums(Service):
                 self._key_unknown += 1
             elif task.outcome is Outcome.DONE:
                 if task.result in self._key_sums:
-                    self.site.broken(
-                        "sums", f"{task} makes the sum of the key {task.result}, as another add did"
-                    )
+                    self.site.broken("sums", f"{task} makes the sum of the key {task.result}, as another add did")
                 self._key_sums.add(task.result)
 
-        self.site.begin(
-            worker, self.name, "add to a key", self.site.map(MAP, worker)._add_gen(SUM, 1, None), ended
-        )
+        self.site.begin(worker, self.name, "add to a key", self.site.map(MAP, worker)._add_gen(SUM, 1, None), ended)
 
     def _read(self, worker: Worker) -> None:
         floor = self._floor
@@ -86,8 +82,7 @@ class Sums(Service):
             if task.outcome is Outcome.DONE:
                 if task.result > self._begun or (task.result < floor and self.site.are_reads_current):
                     self.site.broken(
-                        "sums",
-                        f"{task} reads {task.result}. It was {floor} before, and {self._begun} adds were begun",
+                        "sums", f"{task} reads {task.result}. It was {floor} before, and {self._begun} adds were begun"
                     )
                 self._floor = max(self._floor, task.result)
 
@@ -123,6 +118,6 @@ class Sums(Service):
         if not self._acknowledged <= total <= self._acknowledged + self._unknown:
             self.site.broken(
                 "sums",
-                f"the sum is {total} at the end, but {self._acknowledged} adds were acknowledged and {self._unknown} have an "
-                "unknown outcome",
+                f"the sum is {total} at the end, but {self._acknowledged} adds were acknowledged and {self._unknown} "
+                "have an unknown outcome",
             )

@@ -14,7 +14,11 @@ MAP: Final = "tickets"
 
 
 class Tickets(Service):
-    """A ticket that was inserted and not removed must be there at the end. Unknown outcomes allow one exception each."""
+    """
+    A ticket that was inserted and not removed must be there at the end.
+
+    Unknown outcomes allow one exception each.
+    """
 
     name = "tickets"
     weight = 1.0
@@ -55,9 +59,7 @@ class Tickets(Service):
                 site.saw(value, MAP, task)
                 other = self._taken.setdefault(value, str(task))
                 if key != value or other != str(task):
-                    site.broken(
-                        "tickets", f"ticket {key} is removed by {task}, but was removed before by {other}"
-                    )
+                    site.broken("tickets", f"ticket {key} is removed by {task}, but was removed before by {other}")
             elif isinstance(task.error, KeyMissing):
                 site.marks.hit("popitem_of_nothing")
 
@@ -72,9 +74,7 @@ class Tickets(Service):
         for value in self._final:
             site.saw(value, MAP, "the final read")
             if value in self._taken:
-                site.broken(
-                    "tickets", f"ticket {value} is there at the end, but was removed: {self._taken[value]}"
-                )
+                site.broken("tickets", f"ticket {value} is there at the end, but was removed: {self._taken[value]}")
         lost = [v for v in self._acknowledged if v not in self._final and v not in self._taken]
         if len(lost) > self._unknown:
             site.broken(

@@ -24,8 +24,8 @@ WATCHES_MAX: Final = 3  # in one process
 
 class Watches(Service):
     """
-    Checked: a watch returns exactly the changes that the log has made to its keys, each once and in order, whichever members
-    answer. Its revision never falls. If the history lacks some changes, it says so.
+    Checked: a watch returns exactly the changes that the log has made to its keys, each once and in order, whichever
+    members answer. Its revision never falls. If the history lacks some changes, it says so.
     """
 
     name = "watches"
@@ -50,9 +50,7 @@ class Watches(Service):
         span = self._span(stream, MAPS[name])
         since = stream.choice(self._ends) if stream.random() < 0.4 else None
         until_ms = worker.process.clock() + stream.randint(0, FOLLOW_MS_MAX)
-        client = (
-            worker.take_client()
-        )  # it waits most of the time, and shall not keep the process from other work
+        client = worker.take_client()  # it waits most of the time, and shall not keep the process from other work
 
         def follow_gen(_: Task) -> OpGen[None]:
             floor = site.revision_min
@@ -79,9 +77,7 @@ class Watches(Service):
     def _span(self, stream: RandomStream, prefix: str) -> Span:
         return stream.choice([(b"", None), key_range(prefix), only(encode_key(f"{prefix}0"))])
 
-    def _fetch_gen(
-        self, worker: Worker, name: str, span: Span, feed: Feed, seen: int, until_ms: int
-    ) -> OpGen[int]:
+    def _fetch_gen(self, worker: Worker, name: str, span: Span, feed: Feed, seen: int, until_ms: int) -> OpGen[int]:
         """Fetch the changes after the revision `seen`, and compare them with the model. Returns what is seen now."""
         site, member = self.site, worker.process._kernel.local.member
         rows = yield from feed.fetch_gen(until_ms)
@@ -98,7 +94,7 @@ class Watches(Service):
         if revisions != sorted(revisions) or sorted(found, key=lambda change: change[:2]) != expected:
             site.broken(
                 "watches",
-                f"a watch in {worker.name} of the changes after revision {seen} returned {found} up to {feed.since}, but "
-                f"there were {expected}",
+                f"a watch in {worker.name} of the changes after revision {seen} returned {found} up to {feed.since}, "
+                f"but there were {expected}",
             )
         return feed.since

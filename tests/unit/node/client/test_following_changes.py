@@ -82,7 +82,11 @@ class Scene:
         return {key: value for key, value in whole.items() if first <= key and (end is None or key < end)}
 
     def watch_gen(self, feed: MapFeed) -> OpGen[None]:
-        """The changes lead from the model at one revision to that at the next. Otherwise the watch says that some are lost."""
+        """
+        The changes lead from the model at one revision to that at the next.
+
+        Otherwise the watch says that some are lost.
+        """
         mirror: dict[bytes, bytes] = {}
         while True:
             before = feed.since

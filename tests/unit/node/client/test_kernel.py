@@ -156,9 +156,7 @@ def test_a_client_goes_around_a_silent_leader_and_returns_later(world: World) ->
     assert world.run(DETOUR_MS, lambda: client.kernel.session.leader == leader.name)
 
 
-def test_a_leader_serves_the_watches_of_its_first_clients_only(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_leader_serves_the_watches_of_its_first_clients_only(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = leader_of(world)
     monkeypatch.setattr("coordlib.node.member.kernel.FEW_CLIENTS_MAX", len(leader.kernel._clients) + 1)
     asked = []
@@ -215,9 +213,7 @@ def test_a_log_line_goes_to_exactly_one_client_of_the_host() -> None:
     assert not kernel.has_log_reader
 
 
-def test_log_lines_wait_for_an_application_of_the_host(
-    world: World, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_log_lines_wait_for_an_application_of_the_host(world: World, caplog: pytest.LogCaptureFixture) -> None:
     member = leader_of(world)
     member.forward_log(LogLine(30, "the disk is slow", b"\xa0"))
     world.start_client("c1")

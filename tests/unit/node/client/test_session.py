@@ -21,15 +21,7 @@ from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
-from coordlib.operations.request import (
-    FOREVER_MS,
-    Expiry,
-    OrderedQuery,
-    Request,
-    SessionState,
-    SessionView,
-    Withdrawal,
-)
+from coordlib.operations.request import FOREVER_MS, Expiry, OrderedQuery, Request, SessionState, SessionView, Withdrawal
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.support.harnesses.session import DEFAULTS, TIMING, Client, body, ok, ready_client
 
@@ -392,17 +384,13 @@ def test_a_detached_request_is_repeated_after_an_overload(client: Client) -> Non
     assert isinstance(awaited.error, Overloaded)
     assert client.flush() == []
     again = client.tick(module.BACK_OFF_MS)
-    assert [(r.request_id, r.sequence, r.body) for r in again] == [
-        (first.request_id, first.sequence, first.body)
-    ]
+    assert [(r.request_id, r.sequence, r.body) for r in again] == [(first.request_id, first.sequence, first.body)]
     client.answer(again[0], body=ok())
     assert detached.reply == ok()
     assert client.session.pending_count == 0
 
 
-def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(
-    client: Client,
-) -> None:
+def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(client: Client) -> None:
     """The machine refuses the old sequence for ever, so a lock would stay held."""
     detached = Request(RequestKind.COMMAND, body(), is_detached=True)
     client.session.submit(detached, client.now)

@@ -13,14 +13,7 @@ from coordlib.api.admin.operating import transfer_gen
 from coordlib.api.base import ask_gen
 from coordlib.api.maps.map import _MapBase
 from coordlib.config.model import Tuning
-from coordlib.errors import (
-    CommitTimeout,
-    Overloaded,
-    QuotaExceeded,
-    StorageCorrupt,
-    UpgradeNeeded,
-    UsageError,
-)
+from coordlib.errors import CommitTimeout, Overloaded, QuotaExceeded, StorageCorrupt, UpgradeNeeded, UsageError
 from coordlib.machine.features import Feature
 from coordlib.machine.locks import Locks
 from coordlib.machine.members import MemberRegistry
@@ -235,9 +228,7 @@ def test_changes_of_members_are_refused_in_words(fleet: EphemeralMembers) -> Non
 def test_a_command_is_refused_while_an_older_member_runs(fleet: EphemeralMembers) -> None:
     leader, older = fleet.launch(), fleet.launch()
     profiles = older.kernel.profiles
-    profiles.own = profiles.own._replace(
-        features=tuple(set(profiles.own.features) - {(0, Locks.tidy.number)})
-    )
+    profiles.own = profiles.own._replace(features=tuple(set(profiles.own.features) - {(0, Locks.tidy.number)}))
     profiles.set_fit(False)  # so that it tells the leader
     fleet.run(1000)
     with pytest.raises(UpgradeNeeded, match=older.name):
@@ -260,9 +251,7 @@ def test_writes_that_come_together_are_one_transaction(fleet: EphemeralMembers) 
     ]
     fleet.until(lambda: all(put.is_done for put in puts))
     assert fleet.etcd.revision == revision + 1
-    member.application.start_operation(
-        _MapBase(member.application, "map")._put_gen("first of the next batch", 1, None)
-    )
+    member.application.start_operation(_MapBase(member.application, "map")._put_gen("first of the next batch", 1, None))
     fleet.run(0)
     fleet.put(member, 1)
     assert fleet.etcd.revision == revision + 2
@@ -273,9 +262,7 @@ def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet:
     fleet.put(first, b"1" * 1_000_000)
     assert max(map(len, fleet.etcd.values.values())) < 300_000
     tail = fleet.etcd.values[TAIL]
-    first.application.start_operation(
-        _MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000, None)
-    )
+    first.application.start_operation(_MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000, None))
     fleet.until(lambda: fleet.etcd.values[TAIL] != tail)
     first.kill()
     assert fleet.get(second) == b"1" * 1_000_000

@@ -48,9 +48,7 @@ class Node:
         tuning = Tuning(eventual_memory_ms=MEMORY_MS)
         self.scheduler = Mock()
         self.gossip: Any = (
-            MemberGossip(
-                links, self.out, self.replica, tuning, self.scheduler, quorum=lambda: quorum, saved=saved
-            )
+            MemberGossip(links, self.out, self.replica, tuning, self.scheduler, quorum=lambda: quorum, saved=saved)
             if is_member
             else ClientGossip(links, self.out, self.replica, tuning)
         )
@@ -141,9 +139,7 @@ def test_a_new_start_begins_again_with_another_member_if_its_own_is_gone() -> No
 
 
 @pytest.mark.parametrize(("keys", "is_in_sync"), [("", False), ("xy", True)])
-def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(
-    keys: str, is_in_sync: bool
-) -> None:
+def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(keys: str, is_in_sync: bool) -> None:
     node = Node(keys)
     node.now += 3 * MEMORY_MS
     node.hear_query(b"client")
@@ -298,9 +294,7 @@ def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one()
     assert (node.gossip._member, node.hear_query("a"), "a" in node.queries) == ("b", None, False)
 
 
-@pytest.mark.parametrize(
-    ("is_member", "ahead_ms", "shift_ms"), [(False, 5000, 5000), (False, -50, 0), (True, 5000, 0)]
-)
+@pytest.mark.parametrize(("is_member", "ahead_ms", "shift_ms"), [(False, 5000, 5000), (False, -50, 0), (True, 5000, 0)])
 def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     is_member: bool, ahead_ms: int, shift_ms: int
 ) -> None:

@@ -138,9 +138,7 @@ def test_a_lost_reply_is_asked_for_again(world: World) -> None:
     send = links.send
 
     def forgetful(name: str, messages: Any, **more: Any) -> bool:
-        lost.extend(
-            message for _, message in messages if isinstance(message, GossipReply) and message.changes
-        )
+        lost.extend(message for _, message in messages if isinstance(message, GossipReply) and message.changes)
         return bool(send(name, [m for m in messages if not isinstance(m[1], GossipReply)], **more))
 
     links.send = forgetful

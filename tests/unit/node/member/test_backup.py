@@ -35,9 +35,7 @@ from tests.support.harnesses.streams import append, events_of
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with running(
-        5, tuning=Tuning(snapshot_entries=30, chunk_size_bytes=2000), segment_size_bytes=8192
-    ) as world:
+    with running(5, tuning=Tuning(snapshot_entries=30, chunk_size_bytes=2000), segment_size_bytes=8192) as world:
         yield world
 
 
@@ -61,9 +59,7 @@ def test_a_backup_has_the_state_and_the_events_of_its_beginning(world: World) ->
         pieces.append(data)
     events = MemoryEvents()
     assert load_backup(pieces, events)[0].digest() == digest
-    assert [int(StoredEvent.unpack(event).data) for event in events.read(1, 999, 1 << 20)] == list(
-        range(1, 101)
-    )
+    assert [int(StoredEvent.unpack(event).data) for event in events.read(1, 999, 1 << 20)] == list(range(1, 101))
     assert world.run(2000, lambda: events_of(leader).first > 100)
 
 
@@ -91,9 +87,7 @@ def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_p
     leader, client, path = leader_of(world), world.start_client("c"), tmp_path / "backup"
     append(leader, 50)
     world.run(500)
-    backup, cancelled = (
-        client.start_operation(backup_gen(client, each)) for each in (path, tmp_path / "other")
-    )
+    backup, cancelled = (client.start_operation(backup_gen(client, each)) for each in (path, tmp_path / "other"))
     assert world.run(1000, lambda: any(each.number == 3 for each in leader.kernel._backups._open.values()))
     cancelled.cancel()
     leader.kill()
@@ -111,12 +105,7 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
     leader.kill()
     for effects in count():
         storage = SegmentStorage(
-            fs,
-            "/data",
-            node_id=leader.name,
-            cluster_name=CLUSTER,
-            new_disk_id=bytes(16),
-            segment_size_bytes=8192,
+            fs, "/data", node_id=leader.name, cluster_name=CLUSTER, new_disk_id=bytes(16), segment_size_bytes=8192
         )
         found = storage.open()
         machine = load_directory(storage, found)

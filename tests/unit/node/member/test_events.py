@@ -227,9 +227,7 @@ def append_and_save(world: World) -> None:
 
 def flip(member: MemberProcess, position: int) -> None:
     data = b"%0300d" % position
-    (path,) = [
-        path for path in member.fs.paths() if path.endswith(".events") and data in member.fs.content(path)
-    ]
+    (path,) = [path for path in member.fs.paths() if path.endswith(".events") and data in member.fs.content(path)]
     member.fs.flip_bit(path, member.fs.content(path).index(data), 0)
 
 

@@ -172,9 +172,7 @@ def make_old(world: World, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     world.run(1000)
 
 
-def test_a_command_is_refused_while_a_member_cannot_apply_it(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_command_is_refused_while_a_member_cannot_apply_it(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     start(world, n1=2, n2=1, n3=1)
     leader = leader_of(world)
     make_old(world, monkeypatch, "n3")

@@ -30,9 +30,7 @@ class Lock:
         self.member = ready_leader(tuning or Tuning())
         self.session = self.member.open()
         for sequence in (1, 2):
-            self.member.ask(
-                RequestKind.COMMAND, Locks.acquire.encode(b"x"), session=self.session, sequence=sequence
-            )
+            self.member.ask(RequestKind.COMMAND, Locks.acquire.encode(b"x"), session=self.session, sequence=sequence)
         self.member.apply()
         self.query = Locks.acquisition.encode(b"x", self.session, 2)
         self.local = self.member.group.local

@@ -74,9 +74,4 @@ def test_a_delayed_report_does_not_set_the_first_date_back() -> None:
 
 
 def test_the_time_is_logged_more_often_when_something_is_due_soon() -> None:
-    assert [logging_interval_ms(left_ms) for left_ms in (0, 60_000, HOUR_MS, 1 << 62)] == [
-        500,
-        500,
-        3600,
-        60_000,
-    ]
+    assert [logging_interval_ms(left_ms) for left_ms in (0, 60_000, HOUR_MS, 1 << 62)] == [500, 500, 3600, 60_000]

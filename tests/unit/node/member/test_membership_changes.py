@@ -88,11 +88,13 @@ def site() -> Iterator[Site]:
         assert site.fatal == []
 
 
-@pytest.mark.parametrize(
-    "tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"]
-)
+@pytest.mark.parametrize("tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"])
 def test_all_members_are_exchanged_without_a_pause(tuning: Tuning) -> None:
-    """Newcomers and the client know one address, which is gone in the end. The new members also find each other later."""
+    """
+    Newcomers and the client know one address, which is gone in the end.
+
+    The new members also find each other later.
+    """
     with Site(tuning=tuning) as site:
         for name in ("n4", "n5", "n6"):
             site.start(name, at("n1"))

@@ -116,9 +116,7 @@ def test_a_client_cannot_report_the_end_of_a_session(world: World) -> None:
     assert is_alive(world, session)
 
 
-def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.machine.maps.ENDED_MAX", 1)
     application, _ = holder_on(follower_of(world), delay=0.1)
     leader = leader_of(world)

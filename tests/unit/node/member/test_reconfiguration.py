@@ -78,18 +78,14 @@ def test_a_step_waits_until_the_last_one_is_applied(newcomer: MemberRecord, entr
         ("service", "is_ready", False),
     ],
 )
-def test_only_a_leader_that_has_applied_the_earlier_terms_takes_a_step(
-    part: str, name: str, value: Any
-) -> None:
+def test_only_a_leader_that_has_applied_the_earlier_terms_takes_a_step(part: str, name: str, value: Any) -> None:
     leader = Leader(A, B, NEW)
     setattr(getattr(leader, part), name, value)
     assert leader.run(ELECTION_MS) == 0
 
 
 @pytest.mark.parametrize(("lag", "entries"), [(4, 1), (11, 0)])
-def test_a_newcomer_gets_its_vote_only_if_it_lags_by_less_than_two_election_timeouts(
-    lag: int, entries: int
-) -> None:
+def test_a_newcomer_gets_its_vote_only_if_it_lags_by_less_than_two_election_timeouts(lag: int, entries: int) -> None:
     """The log grows by five entries in each. The newcomer has long had the entry that added it."""
     leader = Leader(A, B, NEW)
     for index in range(20, 60):

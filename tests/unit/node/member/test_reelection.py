@@ -121,9 +121,7 @@ def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
     for terms in (second, first):
         terms.lead()
         terms.follow()
-        assert sorted(terms.asked) == sorted(
-            request_id for request_id, _ in terms.answers if request_id != NOTICE_ID
-        )
+        assert sorted(terms.asked) == sorted(request_id for request_id, _ in terms.answers if request_id != NOTICE_ID)
         terms.asked.clear()
         terms.answers.clear()
     leader = first.leader
@@ -142,9 +140,7 @@ def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
     leader.timers.add(leader.group.timers)
     for terms in (second, first):
         terms.lead_again()
-        assert sorted(terms.asked) == sorted(
-            request_id for request_id, _ in terms.answers if request_id != NOTICE_ID
-        )
+        assert sorted(terms.asked) == sorted(request_id for request_id, _ in terms.answers if request_id != NOTICE_ID)
     assert second.answers == first.answers
     assert second.leader.log.last_index == first.leader.log.last_index
     assert second.leader.machine.digest() == first.leader.machine.digest()

@@ -47,9 +47,7 @@ def test_too_many_held_requests_are_refused() -> None:
     """A request beyond `requests_held_max` is refused with `Overloaded`."""
     room = 5
     leader = Leader(Tuning(requests_held_max=room))
-    leader.service.handle(
-        b"client", [WireRequest(i, RequestKind.COMMAND, 0, 0, 0, b"") for i in range(room)], 0
-    )
+    leader.service.handle(b"client", [WireRequest(i, RequestKind.COMMAND, 0, 0, 0, b"") for i in range(room)], 0)
     asked = leader.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
     assert isinstance(error_of(leader.replies()[asked]), Overloaded)
 
@@ -92,11 +90,7 @@ def test_commands_make_room_when_they_are_applied() -> None:
     for sequence in range(1, 21, 2):
         asked = [
             leader.ask(
-                RequestKind.COMMAND,
-                put(b"v" * (300 + number)),
-                session=session,
-                sequence=number,
-                acknowledged=sequence,
+                RequestKind.COMMAND, put(b"v" * (300 + number)), session=session, sequence=number, acknowledged=sequence
             )
             for number in (sequence, sequence + 1)
         ]
@@ -162,9 +156,7 @@ def test_a_silent_session_expires_and_its_lock_passes_on() -> None:
     leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=dead, sequence=1)
     leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=waiting, sequence=1)
     leader.apply()
-    wait = leader.ask(
-        RequestKind.WAIT, Locks.acquisition.encode(b"a", waiting, 1), session=waiting, sequence=1
-    )
+    wait = leader.ask(RequestKind.WAIT, Locks.acquisition.encode(b"a", waiting, 1), session=waiting, sequence=1)
     leader.apply()
     assert wait not in leader.replies()
     for _ in range(3):

@@ -10,14 +10,7 @@ import pytest
 
 from coordlib import cbor
 from coordlib.config.model import Tuning
-from coordlib.errors import (
-    CallLost,
-    CallTimeout,
-    ClusterClosed,
-    Overloaded,
-    ServiceUnreachable,
-    UsageError,
-)
+from coordlib.errors import CallLost, CallTimeout, ClusterClosed, Overloaded, ServiceUnreachable, UsageError
 from coordlib.machine import commands
 from coordlib.node.effects import Effects, InboundCall
 from coordlib.node.network import calls as module
@@ -27,13 +20,7 @@ from coordlib.operations.request import QueuedCall, Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import (
-    BODY_SIZE_BYTES_MAX,
-    CallStatus,
-    RoutedCall,
-    RoutedReply,
-    Serving,
-)
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
 from tests.support.harnesses.calls import NEVER, Village, new_call
 from tests.support.harnesses.node import separate
 
@@ -61,10 +48,7 @@ class Node:
     def sent(self) -> list[tuple[str | bytes, Any]]:
         """Messages sent since the last look."""
         effects = self.effects
-        both: list[tuple[str | bytes, list[tuple[int, Any]]]] = [
-            *effects.sends.items(),
-            *effects.client_sends.items(),
-        ]
+        both: list[tuple[str | bytes, list[tuple[int, Any]]]] = [*effects.sends.items(), *effects.client_sends.items()]
         effects.sends, effects.client_sends = {}, {}
         return [(receiver, message) for receiver, batch in both for _, message in batch]
 
@@ -394,7 +378,11 @@ def test_a_member_passes_a_call_on_once_and_takes_the_answer_only_from_there() -
 
 
 def test_a_member_tries_all_ways_for_a_clients_call() -> None:
-    """The known way first, then the other members. It tries the next one only if the last has not delivered the call."""
+    """
+    The known way first, then the other members.
+
+    It tries the next one only if the last has not delivered the call.
+    """
     router = Router()
     router.hear(ANOTHER, Serving(OTHER))
     router.members.remove("n2")
@@ -700,9 +688,7 @@ def test_a_handler_can_be_removed_and_set_again(village: Village) -> None:
 
 @pytest.mark.parametrize("answer_after_ms", [0, 300, 8000])
 @pytest.mark.parametrize("role", ["leader", "second hop"])
-def test_a_member_that_stops_gracefully_loses_no_call(
-    village: Village, role: str, answer_after_ms: int
-) -> None:
+def test_a_member_that_stops_gracefully_loses_no_call(village: Village, role: str, answer_after_ms: int) -> None:
     """Calls start in every millisecond around the stop, so some of them are always in transit."""
     world, leader = village.world, village.world.leader
     assert leader is not None

@@ -13,13 +13,7 @@ from coordlib.wire.channel import REKEY_AGE_SECONDS, Channel, ChannelIdentity, H
 from coordlib.wire.keys import ClusterKeys
 from coordlib.wire.messages import Requests, StatusQuery, StatusReply
 from coordlib.wire.schema import BATCH_BYTES_MAX, decode_messages, encode_messages
-from coordlib.wire.transport import (
-    ConnectionDown,
-    ConnectionUp,
-    FrameReceived,
-    FrameTransport,
-    HandshakeFailed,
-)
+from coordlib.wire.transport import ConnectionDown, ConnectionUp, FrameReceived, FrameTransport, HandshakeFailed
 from tests.support.harnesses.handshake import Accepting, Dialing, Received
 from tests.support.harnesses.links import KEYS, OTHER_KEYS, Ears, Wires, identity
 
@@ -29,13 +23,7 @@ class Bench:
 
     def __init__(self) -> None:
         self.wires, self.ears, self.now = Wires(), Ears(), 1000
-        self.links = Links(
-            cast(FrameTransport, self.wires),
-            KEYS,
-            identity("n1"),
-            self.ears,
-            random_bytes=os.urandom,
-        )
+        self.links = Links(cast(FrameTransport, self.wires), KEYS, identity("n1"), self.ears, random_bytes=os.urandom)
         self.responder = Accepting(KEYS, identity("n2"), random_bytes=os.urandom)
 
     def receive(self, *events: Any) -> None:
@@ -335,9 +323,7 @@ def test_messages_too_large_together_leave_in_several_frames(bench: Bench) -> No
     assert bench.links.send("n2", MANY)
     assert bench.links.reply(b"r1", MANY)
     assert arrived(bench) == MANY
-    assert [
-        message for _, frame in bench.wires.replied for message in messages_in(client.receive(frame))
-    ] == MANY
+    assert [message for _, frame in bench.wires.replied for message in messages_in(client.receive(frame))] == MANY
     assert len(bench.wires.sent) == len(bench.wires.replied) > 1
 
 

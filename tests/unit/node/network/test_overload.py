@@ -101,16 +101,10 @@ def test_concurrent_writes_with_large_results_wait_instead_of_failing(world: Wor
 
 def test_watches_that_wake_together_are_answered_within_the_budget(world: World) -> None:
     client = connect(world, "c1")
-    polls = submit(
-        client, RequestKind.LOCAL_QUERY, [Streams.feed.encode(limit_bytes=n) for n in range(1, 21)]
-    )
+    polls = submit(client, RequestKind.LOCAL_QUERY, [Streams.feed.encode(limit_bytes=n) for n in range(1, 21)])
     world.run(100)
     client.pause()
-    ask(
-        leader_of(world),
-        RequestKind.COMMAND,
-        Streams.append.encode(b"s", ANY, [(bytes(16), "Added", VALUE, b"")]),
-    )
+    ask(leader_of(world), RequestKind.COMMAND, Streams.append.encode(b"s", ANY, [(bytes(16), "Added", VALUE, b"")]))
     world.run(200)
     client.resume()
     assert world.run(PATIENCE_MS, lambda: answered(polls) > 0)
@@ -119,9 +113,7 @@ def test_watches_that_wake_together_are_answered_within_the_budget(world: World)
     assert all(VALUE in (poll.reply or b"") for poll in polls)
 
 
-def test_a_flood_of_status_queries_does_not_cause_an_election(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_flood_of_status_queries_does_not_cause_an_election(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     client, leader = connect(world, "c1"), leader_of(world)
     term, answers = leader.kernel.log.term, count()
 
@@ -151,11 +143,7 @@ def test_busy_clients_take_turns_after_a_modest_one_until_the_slice_is_over() ->
 
 
 def test_one_client_cannot_fill_the_queues() -> None:
-    scheduler, run, refuse = (
-        WorkScheduler("n1", Tuning(queued_size_bytes_max=40_000), lambda: 0),
-        Mock(),
-        Mock(),
-    )
+    scheduler, run, refuse = (WorkScheduler("n1", Tuning(queued_size_bytes_max=40_000), lambda: 0), Mock(), Mock())
     for client in [b"greedy"] * 10 + [b"modest"]:
         scheduler.defer(WorkKind.COMMAND, client, 10_000, run, refuse)
     scheduler.forget(b"greedy")
@@ -211,11 +199,7 @@ def test_waiting_queries_hold_up_no_command_and_are_not_sent_to_a_new_leader() -
         client.call(kind=RequestKind.QUERY)
     client.call()
     for sent in (client.flush(), client.lead("n2")):
-        assert [request.kind for request in sent] == [
-            RequestKind.QUERY,
-            RequestKind.QUERY,
-            RequestKind.COMMAND,
-        ]
+        assert [request.kind for request in sent] == [RequestKind.QUERY, RequestKind.QUERY, RequestKind.COMMAND]
 
 
 @pytest.mark.parametrize(("is_served", "error"), [(True, Overloaded), (False, NoQuorum)])

@@ -34,12 +34,7 @@ ROUTE = b"route"
 # These lists repeat the policy on purpose, so that granting more takes a change in two places.
 MESSAGES_OF_READERS = {"Requests", "LocalQuery", "StatusQuery", "ClientInfo", "GossipQuery", "GossipReply"}
 MESSAGES_OF_CLIENTS = MESSAGES_OF_READERS | {"Serving", "RoutedCall", "RoutedReply"}
-COMMANDS_OF_OPERATORS = {
-    "MemberRegistry.request",
-    "IdWindows.skip",
-    "Transactions.skip",
-    "Maps.limit_history",
-}
+COMMANDS_OF_OPERATORS = {"MemberRegistry.request", "IdWindows.skip", "Transactions.skip", "Maps.limit_history"}
 
 both_keys = pytest.mark.parametrize("claims", [CLIENT, READER], ids=lambda claims: claims.name)
 
@@ -158,9 +153,7 @@ def test_a_key_cannot_send_the_messages_of_higher_roles(claims: Claims) -> None:
     allowed = MESSAGES_OF_CLIENTS if claims is CLIENT else MESSAGES_OF_READERS
     for kind in KINDS:
         if kind.__name__ not in allowed:
-            assert f"{claims.name!r} does not allow the message {kind.__name__}" in member.refusal(
-                blank(kind)
-            )
+            assert f"{claims.name!r} does not allow the message {kind.__name__}" in member.refusal(blank(kind))
     assert "log records" in member.refusal(wire.ClientInfo(b"", 0, "", wants_log=True))
 
 
@@ -170,16 +163,11 @@ def test_a_key_cannot_send_the_commands_of_higher_roles_in_any_encoding(claims: 
     for number, declared in COMMANDS.items():
         is_allowed = claims is CLIENT and not (declared.is_internal or declared.name in COMMANDS_OF_OPERATORS)
         for body in spellings(number, len(declared.checks)):
-            for message in (
-                request(RequestKind.COMMAND, body),
-                request(RequestKind.COMMAND, body, session=5),
-            ):
+            for message in (request(RequestKind.COMMAND, body), request(RequestKind.COMMAND, body, session=5)):
                 if is_allowed:
                     assert member.send(message) == [message]
                 else:
-                    assert f"{claims.name!r} does not allow the command {declared.name}" in member.refusal(
-                        message
-                    )
+                    assert f"{claims.name!r} does not allow the command {declared.name}" in member.refusal(message)
 
 
 @both_keys
@@ -195,14 +183,7 @@ def test_a_key_cannot_send_requests_of_operators_or_unknown_ones(claims: Claims)
         RequestKind.RECEIPT,
     }:
         member.refusal(request(kind, Maps.size.encode(b"m")))
-    for body in (
-        b"",
-        b"\xff",
-        b"\x80",
-        cbor.encode([250]),
-        cbor.encode([[], [], 32]),
-        cbor.encode([True, 0]),
-    ):
+    for body in (b"", b"\xff", b"\x80", cbor.encode([250]), cbor.encode([[], [], 32]), cbor.encode([True, 0])):
         member.refusal(request(RequestKind.COMMAND, body))
         member.refusal(request(RequestKind.QUERY, body))
         member.refusal(wire.LocalQuery(1, 0, body))
@@ -282,10 +263,7 @@ def test_a_key_contains_no_material_of_a_higher_role() -> None:
     epoch = KEYS.epochs[0]
     shared = ["shop", epoch.epoch_id, epoch.curve.server_public, epoch.curve.client_secret]
     assert [field for field in fields(READER) if field in fields(CLIENT)] == shared
-    assert not {epoch.handshake_psk, epoch.curve.server_secret, bytes(32)} & {
-        *fields(READER),
-        *fields(CLIENT),
-    }
+    assert not {epoch.handshake_psk, epoch.curve.server_secret, bytes(32)} & {*fields(READER), *fields(CLIENT)}
     assert keys_of(READER).epochs[0].export_mac is None
 
 

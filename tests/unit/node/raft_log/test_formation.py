@@ -101,17 +101,13 @@ def test_crashes_in_the_middle_of_forming_leave_one_cluster(seed: int) -> None:
                 victim.crash()
             world.run(chance.randint(1, 100))
             world.start_member(victim.name)
-        assert world.run(PATIENCE_MS, lambda: all_work(world)), [
-            p.kernel.log.problems() for p in world.up_members
-        ]
+        assert world.run(PATIENCE_MS, lambda: all_work(world)), [p.kernel.log.problems() for p in world.up_members]
         assert len(formed(world)) == 1
         assert world.fatal == []
 
 
 @pytest.mark.parametrize("is_away", [False, True])
-def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(
-    world: World, is_away: bool
-) -> None:
+def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(world: World, is_away: bool) -> None:
     """Members that restart without the record of a disk learn of it from the member itself."""
     for name in ("n1", "n2"):
         world.start_member(name, bootstrap=True)
@@ -137,9 +133,7 @@ def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(
     world.member("n1").crash()
     world.run(100)
     back = world.start_member("n1")
-    assert world.run(3000, lambda: back.kernel.has_usable_leader), back.kernel.status(back.clock())[
-        "problems"
-    ]
+    assert world.run(3000, lambda: back.kernel.has_usable_leader), back.kernel.status(back.clock())["problems"]
     assert third.is_leader and third.raft.term == term
     assert back.kernel.status(back.clock())["problems"] == []
     assert world.fatal == []
@@ -158,12 +152,7 @@ def test_a_disk_that_was_recorded_later_is_known_after_a_restart_of_all() -> Non
         world.start_member("n4")
         assert world.run(PATIENCE_MS, lambda: all_work(world))
         assert world.run(PATIENCE_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
-        assert [p.name for p in world.up_members if p.kernel.peers.disk.identity.recorded] == [
-            "n1",
-            "n2",
-            "n3",
-            "n4",
-        ]
+        assert [p.name for p in world.up_members if p.kernel.peers.disk.identity.recorded] == ["n1", "n2", "n3", "n4"]
         for process in world.up_members:
             process.crash()
         for name in ("n1", "n2", "n4"):
@@ -180,9 +169,7 @@ def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> 
     """A refusal of an earlier run on a wiped directory does not stop the run on the restored one."""
     start_all(world)
     member = world.member("n2")
-    member.kernel.peer_messages(
-        "n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock()
-    )
+    member.kernel.peer_messages("n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock())
     assert member.kernel.counters["stale_refusals"] == 1
 
 
@@ -338,9 +325,7 @@ def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
     effects = kernel.collect(2000)
     assert effects is not None and effects.identity is not None and effects.identity.cluster_uuid
     sent = [message for messages in effects.sends.values() for _, message in messages]
-    assert not any(isinstance(message, Form) or getattr(message, "cluster_uuid", b"") for message in sent), (
-        sent
-    )
+    assert not any(isinstance(message, Form) or getattr(message, "cluster_uuid", b"") for message in sent), sent
     identity, effects.identity, effects.sends = effects.identity, None, {}
     kernel.identity_stored(identity, 2000)
     effects = kernel.collect(2000)

@@ -27,9 +27,7 @@ STEPS = 150
 class Founder:
     """A member that tries to form a cluster."""
 
-    def __init__(
-        self, names: Iterable[str], identity: DiskIdentity, chance: random.Random, *, bootstrap: bool
-    ) -> None:
+    def __init__(self, names: Iterable[str], identity: DiskIdentity, chance: random.Random, *, bootstrap: bool) -> None:
         self.out = Effects(0)
         self.disk = OwnDisk(identity, self.out)
         self.peers = Peers(Membership(identity.node_id, dict.fromkeys(names, "")), self.disk, self.out)
@@ -50,8 +48,7 @@ class Founders:
         self.chance = chance
         self.names = [f"n{number}" for number in range(1, count + 1)]
         self.disks = {
-            name: DiskIdentity(FORMAT_VERSION, name, name.encode() * 8, "shop", b"", ())
-            for name in self.names
+            name: DiskIdentity(FORMAT_VERSION, name, name.encode() * 8, "shop", b"", ()) for name in self.names
         }
         self.runs = dict.fromkeys(self.names, 0)
         self.running: dict[str, Founder] = {}
@@ -269,9 +266,7 @@ def test_what_a_member_said_before_it_went_away_is_not_enough() -> None:
         founders.announce("n2", ["n1"])
         founders.deliver_all()
     assert len(founders.clusters) == 1
-    assert founders.running["n1"].formation.problems() == [
-        "member 'n3' is away, or cannot be reached from here"
-    ]
+    assert founders.running["n1"].formation.problems() == ["member 'n3' is away, or cannot be reached from here"]
 
 
 def test_only_who_may_have_formed_the_cluster_is_named() -> None:
@@ -285,9 +280,7 @@ def test_only_who_may_have_formed_the_cluster_is_named() -> None:
     n3.hear("n4", empty._replace(backs="n2"))
     n3.known["n4"].is_up = True
     (line,) = n3.formation.awaited()
-    assert line.startswith(
-        "member 'n1' cannot be reached from here. It may have formed the cluster, backed by 'n4'"
-    )
+    assert line.startswith("member 'n1' cannot be reached from here. It may have formed the cluster, backed by 'n4'")
     n3.hear("n1", empty._replace(cluster_uuid=b"u" * 16))
     assert n3.formation.awaited() == []
 

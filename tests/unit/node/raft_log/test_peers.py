@@ -1,4 +1,8 @@
-"""What one member concludes from the announcements and member lists of the others. `test_formation.py` has whole clusters."""
+"""
+What one member concludes from the announcements and member lists of the others.
+
+`test_formation.py` has whole clusters.
+"""
 
 from __future__ import annotations
 
@@ -51,11 +55,7 @@ def word(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
     ],
 )
 def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
-    records: tuple[MemberRecord, ...],
-    announce: Announce,
-    answer: type,
-    is_trusted: bool,
-    knows_this_disk: bool,
+    records: tuple[MemberRecord, ...], announce: Announce, answer: type, is_trusted: bool, knows_this_disk: bool
 ) -> None:
     peers = member(*records)
     assert not peers.knows_this_disk("b")
@@ -71,9 +71,7 @@ def test_a_member_stops_if_its_cluster_knows_it_by_another_disk() -> None:
         peers.judge("b")
 
 
-@pytest.mark.parametrize(
-    ("disk", "since", "is_removed"), [(b"", 0, False), (b"", 4, True), (b"new", 0, True)]
-)
+@pytest.mark.parametrize(("disk", "since", "is_removed"), [(b"", 0, False), (b"", 4, True), (b"new", 0, True)])
 def test_only_a_founder_keeps_a_record_without_its_disk(disk: bytes, since: int, is_removed: bool) -> None:
     with pytest.raises(MemberRemoved) if is_removed else nullcontext():
         member(MemberRecord("a", "", disk, since), B).check_membership()
@@ -92,20 +90,11 @@ def test_an_empty_record_takes_an_offer_until_its_disk_is_recorded() -> None:
 
 @pytest.mark.parametrize(
     ("change", "version", "is_answered"),
-    [
-        ({"version": 6}, 6, False),
-        ({"version": 4}, 5, True),
-        ({"version": 6, "cluster_uuid": OTHER}, 5, False),
-    ],
+    [({"version": 6}, 6, False), ({"version": 4}, 5, True), ({"version": 6, "cluster_uuid": OTHER}, 5, False)],
 )
-def test_the_newest_member_list_of_this_cluster_wins(
-    change: dict[str, Any], version: int, is_answered: bool
-) -> None:
+def test_the_newest_member_list_of_this_cluster_wins(change: dict[str, Any], version: int, is_answered: bool) -> None:
     peers = member(A, B, C)
-    assert (peers.take_member_list(LIST._replace(**change)), peers.membership.version) == (
-        is_answered,
-        version,
-    )
+    assert (peers.take_member_list(LIST._replace(**change)), peers.membership.version) == (is_answered, version)
 
 
 def test_a_newcomer_keeps_to_the_first_cluster_that_it_hears_of() -> None:

@@ -56,9 +56,7 @@ def sent(world: World) -> int:
 
 
 @pytest.mark.parametrize(("piece_ms", "pieces_max"), [(0, 2), (40, 1)], ids=["fast disk", "slow disk"])
-def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(
-    world: World, piece_ms: int, pieces_max: int
-) -> None:
+def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(world: World, piece_ms: int, pieces_max: int) -> None:
     """So a large state does not delay a heartbeat. A turn has a second piece only to keep pace with the log."""
     world.disk = replace(world.disk, piece_ms=piece_ms)
     leader = leader_of(world)
@@ -131,9 +129,7 @@ def test_a_full_queue_holds_a_transfer_up_for_moments_and_nobody_else(seed: int)
 
 @pytest.mark.parametrize("what", [SnapshotChunk, SnapshotAck])
 @pytest.mark.parametrize("number", [0, 1, 3])
-def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(
-    world: World, what: type, number: int
-) -> None:
+def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(world: World, what: type, number: int) -> None:
     """A lost piece or answer is sent again before the transfer times out. Found by seed 1008."""
     away = left_behind(world)
     seen = 0
@@ -240,9 +236,7 @@ def test_a_second_transfer_has_nothing_of_the_first() -> None:
 
 def test_a_snapshot_comes_from_one_member() -> None:
     """A receiver starts again at the first piece when another member sends, and answers only that member."""
-    receiver = SnapshotReceiver(
-        cast(RawNode, Core()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents()
-    )
+    receiver = SnapshotReceiver(cast(RawNode, Core()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
     assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
     assert receiver.receive("c", chunk_of(10, 0, b"CLS")) == SnapshotAck(2, 10, 3, False)
