@@ -4,9 +4,10 @@ from coordlib.api.cluster.async_cluster import AsyncCluster, connect_async
 from coordlib.api.cluster.cluster import Cluster, connect, local
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.ids import AsyncIds, Ids
+from coordlib.api.locks.acquisition import cancel_task
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantState
-from coordlib.api.locks.lock import Lock, cancel_task
+from coordlib.api.locks.lock import Lock
 from coordlib.api.maps.batches import Delete, Equals, Put, Unchanged
 from coordlib.api.maps.map import ABSENT, AsyncMap, Map
 from coordlib.api.maps.watches import Change

@@ -24,6 +24,7 @@ _PREFIXES: Final = {
     "feeds/feed": "following",
     "api/routing": "shards",
     "context/write_buffer": "overlay",
+    "locks/acquisition": "locks",
     "locks/inspection": "locks",
     "locks/lock": "locks",
     "maps/backends": "maps",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordlib.api.base import Node
-from coordlib.api.locks.lock import Acquisition
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.spec import lock_spec
 from coordlib.operations.request import OpGen
 

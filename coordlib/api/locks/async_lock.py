@@ -7,9 +7,10 @@ from contextlib import suppress
 
 from coordlib.api.base import AsyncBlock
 from coordlib.api.locks import inspection
+from coordlib.api.locks.acquisition import Owner
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import Contender, LockInfo
-from coordlib.api.locks.lock import LockBase, Owner
+from coordlib.api.locks.lock import LockBase
 from coordlib.errors import LockCancelled, LockTimeout
 from coordlib.operations.aio import asyncio
 

@@ -1,7 +1,7 @@
 """
 The client-side implementation of `with cluster.lock("x")`.
 
-Three kinds of objects take part:
+Three kinds of objects take part. The last two are defined in `coordlib.api.locks.acquisition`.
 
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
 * An `Acquisition` is one attempt to get the lock from the cluster and, if that succeeds, the application's `Grant`.
@@ -11,8 +11,6 @@ Three kinds of objects take part:
 Entering a block runs `Lock.__enter__`, `LockBase._acquire_gen` and `Acquisition.acquire_gen`. Leaving it runs
 `Lock.__exit__`, `Hold.release_gen` and `Acquisition.release_gen`. The methods named `..._gen` are generators that yield
 requests, so that threads, tasks and the simulator run the same code (see `coordlib.operations.request`).
-
-Invariant: this process asks the cluster to release a lock only after its grant has stopped reporting "held".
 """
 
 from __future__ import annotations
@@ -21,660 +19,33 @@ import logging
 import threading
 import warnings
 from collections.abc import Callable
-from contextlib import suppress
-from contextvars import ContextVar
-from enum import Enum, auto
-from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
-from weakref import WeakSet, ref
+from typing import Any, Final
+from weakref import WeakSet
 
-from coordlib.api.base import RETRY_INTERVAL_SECONDS, Node, Token
-from coordlib.api.context.guards import Fence
 from coordlib.api.locks import inspection
-from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState
+from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, cancel_task, current_keeper, hold_references
+from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.inspection import Contender, LockInfo
-from coordlib.api.locks.spec import LockSpec, wait_ms
+from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import (
-    CommitTimeout,
     CoordError,
-    DefiniteError,
     FlavourError,
-    ForkedError,
-    IndeterminateError,
     LockCancelled,
-    LockLost,
     LockTimeout,
-    NoQuorum,
     NotHolder,
-    SessionExpired,
-    StaleGrant,
     UsageError,
 )
-from coordlib.machine import commands
-from coordlib.machine.locks import AcquisitionState, Locks
-from coordlib.operations.aio import asyncio
 from coordlib.operations.request import (
-    FOREVER_MS,
-    Expiry,
-    GrantWait,
-    Interruption,
     OpGen,
-    Pause,
-    PiggybackedCommand,
-    Request,
-    SessionState,
-    SessionView,
-    Withdrawal,
 )
 from coordlib.txn.frameworks import frameworks
-from coordlib.wire.messages import RequestKind
 
-__all__ = [
-    "Acquisition",
-    "Hold",
-    "Lock",
-    "LockBase",
-    "LockKeeper",
-    "Owner",
-    "cancel_task",
-    "context_holds",
-    "enter_keeper",
-]
+__all__ = ["Lock", "LockBase"]
 
 log = logging.getLogger("coordlib")
 
 LOST_HOLDS_MAX: Final = 100
 """The number of acquisitions that a lock object remembers after they were lost without being released."""
-
-Owner: TypeAlias = "threading.Thread | asyncio.Task[Any]"
-
-
-# --- the acquisition --------------------------------------------------------------------------------------
-
-
-class _State(Enum):
-    """
-    The life cycle of an acquisition.
-
-    ::
-
-        IDLE ──▶ REQUESTED ──▶ QUEUED ──▶ HELD ──▶ RELEASING ──▶ RELEASED
-         ▲           │            │        │           ▲
-         └───────────┴─ withdrawn ┘        └──▶ BROKEN or EXPIRED
-
-    A free lock skips QUEUED. An acquisition is also lost when its session ends, which is read from the session itself.
-    """
-
-    IDLE = auto()  # the cluster has no request, or it has been withdrawn
-    REQUESTED = auto()
-    QUEUED = auto()
-    HELD = auto()
-    BROKEN = auto()  # by `break_`, in any process
-    EXPIRED = auto()  # its ttl ran out
-    RELEASING = auto()  # no longer in use, but the release has not been confirmed or queued yet
-    RELEASED = auto()
-
-
-class Acquisition(Grant):
-    """
-    One attempt to get a lock and, once granted, the state of that grant.
-
-    Applications receive it typed as a `Grant`. The other methods are for locks and transactions. One thread or task
-    runs `acquire_gen`, and everything else is thread-safe.
-
-    Attributes:
-        owner: The thread or task that asked for the lock.
-        timeout: The number of seconds to wait for other holders, or None for no limit.
-        deadline_ms: When that wait ends, on the node's clock.
-        cancelled_tasks: The holders that `cancel_task` has cancelled. Their blocks raise `LockLost`.
-    """
-
-    def __init__(self, spec: LockSpec, timeout: float | None, owner: Owner | None = None) -> None:
-        self.spec = spec
-        self.name = spec.name
-        self.owner = owner
-        self.timeout = timeout
-        self.deadline_ms = FOREVER_MS if timeout is None else spec.node.clock() + wait_ms(timeout)
-        self.cancelled_tasks: set[Owner] = set()
-        self._node = spec.node
-        # Makes each check and update of `_state`, `_users` and `_expires_ms` atomic. It is never held while waiting.
-        # A signal handler may close the cluster while it is held, so the node thread must not need it in order to stop.
-        self._mutex = threading.RLock()
-        self._state = _State.IDLE
-        self._users: list[Hold | LockKeeper] = []
-        self._token = 0
-        self._expires_ms = FOREVER_MS  # the end of the ttl, once that has started
-        self._request = Request(RequestKind.COMMAND, b"")  # this command identifies the acquisition
-        self._wait: Request | None = None
-        self._is_cancelled = False
-        self._callbacks: GrantCallbacks | None = None
-        if spec.on_lost or spec.on_suspended:
-            self._callbacks = GrantCallbacks(spec.node, spec.on_lost, spec.on_suspended)
-
-    def repeat(self) -> Acquisition:
-        """Return a fresh, unstarted acquisition of the same lock, with the same timeout and owner."""
-        return Acquisition(self.spec, self.timeout, self.owner)
-
-    @property
-    def session(self) -> SessionView:
-        """The session in which the lock was requested."""
-        assert self._request.view is not None
-        return self._request.view
-
-    # -- acquiring
-
-    def limit_wait(self, limit_ms: int) -> bool:
-        """Limit the wait for the lock to `limit_ms` (0 means no queueing). Return True if the wait became shorter."""
-        deadline_ms = self._node.clock() + limit_ms
-        if deadline_ms >= self.deadline_ms:
-            return False
-        self.timeout, self.deadline_ms = limit_ms / 1000, deadline_ms
-        return True
-
-    def reuse_for(self, request: Acquisition) -> None:
-        """
-        Reuse this grant for a new `request` for the same lock, and restart the ttl if there is one.
-
-        If the application is not currently using the grant, switch to the callbacks of `request`.
-        """
-        if self.spec.ttl_ms is None:
-            self.ensure_held()
-        else:
-            self.extend()
-        if not self.holds:
-            self._callbacks = request._callbacks
-
-    def acquire_gen(self) -> OpGen[None]:
-        """
-        Request the lock until it is granted or the deadline passes, retrying after an outage or a session expiry.
-
-        This may raise `LockTimeout`, `LockCancelled`, or any error of `Lock.acquire`. The request is withdrawn after
-        any error.
-        """
-        is_in_doubt = False  # whether an earlier request may hold the lock until its withdrawal arrives
-        while True:
-            try:
-                return (yield from self.attempt_gen())
-            except LockTimeout as error:
-                if is_in_doubt:
-                    error.add_note("After an outage, the holder may be a lost session of this process.")
-                raise
-            except (NoQuorum, IndeterminateError, SessionExpired) as error:
-                self.check_cancelled()
-                if not self._may_retry():
-                    if is_in_doubt and isinstance(error, NoQuorum):
-                        raise self._unconfirmed_withdrawal() from error
-                    raise
-                is_in_doubt = is_in_doubt or not isinstance(error, NoQuorum)
-                self._warn("wait.stalled", f"still waiting after an error: {error}")
-            yield Pause(RETRY_INTERVAL_SECONDS)
-            self.check_cancelled()
-
-    def _may_retry(self) -> bool:
-        session = self._request.view
-        if session is not None and session.state >= SessionState.LOST:
-            # If the caller has lost another lock with that session, it must find out instead of continuing.
-            held = [hold for hold in context_holds() if hold.is_open and hold.owner is self.owner]
-            if session.state is SessionState.CLOSED or any(hold.acquisition.session is session for hold in held):
-                return False
-        return self._node.clock() < self.deadline_ms
-
-    def attempt_gen(self) -> OpGen[None]:
-        """
-        Make a single attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors.
-        """
-        try:
-            self._become_held((yield from self._request_token_gen()))
-        except BaseException:
-            self.abandon()
-            raise
-
-    def _request_token_gen(self) -> OpGen[int]:
-        spec, node, may_wait = self.spec, self._node, self.timeout != 0
-        if len(spec.keys) == spec.permits == 1 and not spec.delay_ms:
-            body = Locks.acquire.encode(spec.keys[0], may_wait)  # the short form, for the most common case
-        else:
-            body = Locks.claim.encode(spec.keys, may_wait, spec.permits, spec.delay_ms)
-        request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
-        with self._mutex:
-            self._state, self._request = _State.REQUESTED, request
-            self._wait, self._expires_ms = None, FOREVER_MS
-        if spec.ttl_ms is not None:
-            # Start the timer first, because the caller may already hang when the lock is granted.
-            yield Expiry(request, self._release_command, partial(self._check_ttl, request, spec.ttl_ms))
-        try:
-            is_granted, token, _ = commands.decode_reply((yield request))
-        except DefiniteError:
-            self._state = _State.IDLE
-            raise
-        if is_granted:
-            return int(token)
-        if may_wait:
-            return (yield from self._wait_in_queue_gen())
-        self._state = _State.IDLE
-        raise LockTimeout(f"lock {self.name!r} is not free", lock=self.name)
-
-    def _wait_in_queue_gen(self) -> OpGen[int]:
-        session, sequence = self.session, self._request.sequence
-        query = Locks.acquisition.encode(self.spec.keys[0], session.session_id, sequence)
-        wait = GrantWait(RequestKind.WAIT, query, self.deadline_ms, sequence=sequence, view=session)
-        with self._mutex:
-            self._state, self._wait = _State.QUEUED, wait
-            if self._is_cancelled:
-                wait.deadline_ms = 0
-        try:
-            state, token, _ = commands.decode_reply((yield wait))
-        except NoQuorum:  # this is how a wait ends at its deadline, and after `cancel`
-            yield from self._leave_queue_gen()
-            self.check_cancelled()
-            raise LockTimeout(
-                f"lock {self.name!r} was not granted within {self.timeout or 0:g} s, and the request was withdrawn",
-                lock=self.name,
-            ) from None
-        if state != AcquisitionState.HELD:
-            self._state = _State.IDLE
-            raise StaleGrant(f"the place in the queue of lock {self.name!r} was taken away", lock=self.name)
-        return int(token)
-
-    def _leave_queue_gen(self) -> OpGen[None]:
-        try:
-            yield self.release_request(self._node.request_timeout_ms)
-        except SessionExpired:
-            pass  # the expiry has already removed the request from the queue
-        except CoordError as error:
-            raise self._unconfirmed_withdrawal() from error
-        self._state = _State.IDLE
-
-    def _become_held(self, token: int) -> None:
-        session, sequence, now = self.session, self._request.sequence, self._node.clock()
-        with self._mutex:
-            # Register before checking, so that the node thread reports any loss that the checks miss.
-            session.grants[sequence] = self
-            is_broken = session.notices.get(sequence, (0, False))[1]
-            if is_broken or now >= self._expires_ms or not session.is_valid(now):
-                error_class = StaleGrant if is_broken else SessionExpired
-                raise error_class(f"lock {self.name!r} was granted, but lost before this process could use it")
-            if self.spec.ttl_ms is not None:
-                self._expires_ms = min(self._expires_ms, now + self.spec.ttl_ms)
-            self._state, self._token = _State.HELD, token
-
-    def cancel(self) -> None:
-        """Make `acquire_gen` raise `LockCancelled`, unless the lock is granted first."""
-        with self._mutex:
-            self._is_cancelled = True
-            if self._wait is not None:
-                self._node.submit(Interruption(self._wait))
-
-    def check_cancelled(self) -> None:
-        if self._is_cancelled:
-            raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
-
-    def _unconfirmed_withdrawal(self) -> CommitTimeout:
-        return CommitTimeout(
-            f"lock {self.name!r} was not granted in time, and the cluster has not confirmed the withdrawal. The "
-            "request may block others until the withdrawal arrives or its session expires",
-            lock=self.name,
-        )
-
-    # -- holding: the methods of `Grant`
-
-    @property
-    def token(self) -> Token:
-        return Token(self._token)
-
-    @property
-    def state(self) -> str:
-        state, session, now = self._state, self.session, self._node.clock()
-        if state in (_State.RELEASING, _State.RELEASED):
-            return GrantState.RELEASED
-        if state is not _State.HELD or now >= self._expires_ms or not session.is_valid(now):
-            return GrantState.LOST
-        return GrantState.SUSPENDED if session.state is SessionState.SUSPENDED else GrantState.HELD
-
-    def remaining(self) -> float:
-        if self.state in (GrantState.RELEASED, GrantState.LOST):
-            return 0.0
-        return max(0, min(self._expires_ms, self.session.valid_until_ms) - self._node.clock()) / 1000
-
-    def ensure_held(self) -> None:
-        state = self.state
-        if state == GrantState.RELEASED:
-            raise StaleGrant(f"lock {self.name!r} was released", token=self._token)
-        if state == GrantState.LOST:
-            raise StaleGrant(self._describe_loss(), token=self._token)
-
-    def _describe_loss(self) -> str:
-        lock = f"lock {self.name!r} (token {self._token})"
-        if self.session.state is SessionState.INHERITED:
-            return f"{lock} belongs to the parent process: acquire it again in this one"
-        if self.session.state is SessionState.CLOSED:
-            return f"{lock} was released because its cluster object was closed"
-        if self._state is _State.BROKEN:
-            cause = "was broken"
-        elif self.spec.ttl_ms is not None and self._node.clock() >= self._expires_ms:
-            cause = f"was neither released nor extended within its ttl of {self.spec.ttl_ms / 1000:g} s"
-        else:
-            cause = "was lost because this process could not reach the cluster in time"
-        return f"{lock} {cause}, and another process may hold it now"
-
-    def extend(self) -> None:
-        if self.spec.ttl_ms is None:
-            raise UsageError(f"lock {self.name!r} has no ttl to extend: it is held until it is released")
-        with self._mutex:
-            self.ensure_held()
-            self._expires_ms = self._node.clock() + self.spec.ttl_ms
-
-    def fence(self) -> Fence:
-        if self.spec.ttl_ms is not None or self._state is _State.BROKEN:
-            self.ensure_held()  # the cluster would accept the token until our release arrives
-        return Fence(self._node, self.spec.keys[0], self._token)
-
-    # -- holding: calls from the node thread
-
-    def session_changed(self, state: SessionState) -> None:
-        """Notify the holder if its session has been suspended, lost or closed. This is called in the node thread."""
-        if state is SessionState.CLOSED:
-            if (
-                self._state is _State.HELD
-                and any(hold.is_block for hold in self.holds)
-                and threading.main_thread().is_alive()  # otherwise the block is about to stop with its process
-            ):
-                self._report(GrantState.LOST, "lost, because its cluster object was closed during the block")
-            return
-        with self._mutex:
-            if self._state is not _State.HELD:
-                return
-        if state is SessionState.SUSPENDED:
-            self._report(GrantState.SUSPENDED, "the cluster is not answering, so it may soon be lost")
-        elif state is SessionState.LOST:
-            self._report(GrantState.LOST, "lost, because its session has expired")
-
-    def broken(self) -> None:
-        """Mark the grant as lost because the lock was broken, and release it. This is called in the node thread."""
-        with self._mutex:
-            if self._state is not _State.HELD:
-                return
-            self._state = _State.BROKEN
-        self._send_release()
-        self._report(GrantState.LOST, "lost, because it was broken")
-
-    def _check_ttl(self, request: Request, ttl_ms: int, now: int) -> int:
-        """
-        Expire the grant if its ttl has run out. This is the callback of the `Expiry` timer.
-
-        Return the time of the next check, or `now` if the timer should release the lock.
-        """
-        if not self._mutex.acquire(blocking=False):
-            return now + 1
-        try:
-            is_pending = self._state in (_State.REQUESTED, _State.QUEUED)
-            has_session = request.view is None or request.view.state < SessionState.LOST
-            if request is not self._request or not (has_session and (is_pending or self._state is _State.HELD)):
-                return FOREVER_MS
-            if self._expires_ms == FOREVER_MS:
-                reply = (self._wait or request).reply
-                if reply is None or commands.decode_reply(reply)[0] not in (True, AcquisitionState.HELD):
-                    return now + ttl_ms // 4
-                self._expires_ms = now + ttl_ms  # granted, but the caller has not run since
-            if now < self._expires_ms or is_pending:
-                return self._expires_ms
-            self._state = _State.EXPIRED
-        finally:
-            self._mutex.release()
-        self._retire()
-        self._report(GrantState.LOST, "lost, because it was not extended within its ttl")
-        return now
-
-    def _report(self, state: str, message: str) -> None:
-        self._warn(f"lock.{state}", f"token {self._token}: {message}")
-        if self._callbacks is not None:
-            self._callbacks.call_soon(state, self)
-
-    def _warn(self, event: str, message: str) -> None:
-        log.warning("lock %r: %s", self.name, message, extra={"event": event, "lock": self.name})
-
-    # -- releasing
-
-    @property
-    def holds(self) -> list[Hold]:
-        """The `with` blocks and `acquire()` calls that are currently using this grant, oldest first."""
-        return [user for user in self._users.copy() if isinstance(user, Hold)]
-
-    def is_used_by(self, user: Hold | LockKeeper) -> bool:
-        return user in self._users
-
-    def retain(self, user: Hold | LockKeeper) -> bool:
-        """Keep the lock held until `drop(user)` is called. Return False if the lock has already been released."""
-        with self._mutex:
-            if self._state in (_State.RELEASING, _State.RELEASED):
-                return False
-            if user not in self._users:
-                self._users.append(user)
-            return True
-
-    def drop(self, user: Hold | LockKeeper) -> int | None:
-        """
-        Undo `retain(user)`, and return the number of remaining users, or None if `user` was not retaining the lock.
-
-        If the result is 0, the grant now reports "released", and the caller must run `release_gen` or call `abandon`.
-        """
-        with self._mutex:
-            if user not in self._users:
-                return None
-            self._users.remove(user)
-            if not self._users:
-                self._state = _State.RELEASING
-            return len(self._users)
-
-    def release_gen(self) -> OpGen[bool]:
-        """
-        Release the lock and wait for the confirmation.
-
-        Return False if the cluster reports that it was no longer held.
-        """
-        self._state = _State.RELEASING
-        try:
-            (was,) = commands.decode_reply((yield self.release_request(self._node.request_timeout_ms)))
-        except (DefiniteError, IndeterminateError):
-            self.abandon()
-            if self.session.state >= SessionState.LOST:
-                return False
-            self._warn("lock.release-late", "the release is not confirmed yet, and is retried in the background")
-            return True
-        except BaseException:
-            self.abandon()
-            raise
-        self.confirm_release()
-        return bool(was == AcquisitionState.HELD)
-
-    def release_request(self, timeout_ms: int) -> Request:
-        """
-        Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it.
-        """
-        body, deadline_ms = self._release_command(self._request.sequence), self._node.clock() + timeout_ms
-        return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
-
-    def confirm_release(self) -> None:
-        """Mark the acquisition as released, after the cluster has confirmed the release."""
-        self._retire()
-        self._state = _State.RELEASED
-
-    def abandon(self) -> None:
-        """
-        Withdraw or release the acquisition in the background, unless it is still in use.
-
-        This is the clean-up after any error or interrupt, so it is valid in every state, and can be repeated.
-        """
-        with self._mutex:
-            if self._users or self._state in (_State.IDLE, _State.RELEASED):
-                return
-            if self._state in (_State.REQUESTED, _State.QUEUED):
-                self._retire()
-                self._node.submit(Withdrawal(self._request, self._release_command))
-                self._state = _State.IDLE
-            else:
-                self._state = _State.RELEASING
-                self._send_release()
-                self._state = _State.RELEASED
-
-    def _send_release(self) -> None:
-        """Hand the release to the node thread, which retries until it is confirmed or the session has ended."""
-        self._retire()
-        if self.session.state < SessionState.LOST:
-            self._node.submit(PiggybackedCommand(self._release_command(self._request.sequence), self.session))
-
-    def _retire(self) -> None:
-        """Stop receiving session notifications for this grant. This runs at least once for every granted request."""
-        if self._request.view is not None:
-            self._request.view.grants.pop(self._request.sequence, None)
-
-    def _release_command(self, sequence: int) -> bytes:
-        return Locks.release.encode(self.spec.keys[0], sequence)
-
-
-def cancel_task(grant: Grant) -> None:
-    """
-    Cancel the asyncio task that holds a lock. Pass this function as `on_lost=`.
-
-    The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
-    `CancelledError`. A task that has released the lock in the meantime is not cancelled.
-
-    .. versionadded:: 0.1
-    """
-    if not isinstance(grant, Acquisition):
-        return
-
-    def cancel(hold: Hold, task: asyncio.Task[Any]) -> None:
-        if hold.is_open and task.cancel():
-            grant.cancelled_tasks.add(task)
-
-    # The tasks of a transaction can share a grant. Cancel each of them once, through its outermost hold.
-    for owner, hold in {hold.owner: hold for hold in reversed(grant.holds)}.items():
-        if owner is not None and not isinstance(owner, threading.Thread):
-            with suppress(RuntimeError):  # the loop has been closed, along with its tasks
-                owner.get_loop().call_soon_threadsafe(cancel, hold, owner)
-
-
-# --- who uses an acquisition: holds and transactions ------------------------------------------------------
-
-
-class LockKeeper(Protocol):
-    """A transaction, as seen by a lock. It keeps the locks that are used inside it held until it finishes."""
-
-    @property
-    def is_open(self) -> bool:
-        """True if the transaction can still retain new locks."""
-
-    def applies_to(self, node: Node) -> bool:
-        """Return True if the caller is inside this transaction and `node` belongs to the same cluster object."""
-
-    def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
-        """Attach `hold` to the transaction's existing grant of the lock, or run `acquisition` to get a new grant."""
-
-    def keep(self, acquisition: Acquisition) -> None:
-        """Retain an acquisition until the transaction has finished."""
-
-
-_keepers: ContextVar[tuple[LockKeeper, ...]] = ContextVar("coordlib_lock_keepers", default=())
-# Weak, because a hold can end in another context, and a lost one may never be ended.
-_context_holds: ContextVar[tuple[ref[Hold], ...]] = ContextVar("coordlib_holds", default=())
-
-
-def enter_keeper(keeper: LockKeeper) -> None:
-    """Register the transaction `keeper` in the current context, so that it retains the locks used in that context."""
-    _keepers.set((*[other for other in _keepers.get() if other.is_open and other is not keeper], keeper))
-
-
-def _current_keeper(node: Node) -> LockKeeper | None:
-    for keeper in reversed(_keepers.get()):
-        if keeper.applies_to(node):
-            return keeper
-    return None
-
-
-def context_holds() -> list[Hold]:
-    """Return the active lock holds of the current context, oldest first. A task inherits the holds of its creator."""
-    holds = [reference() for reference in _context_holds.get()]
-    return [hold for hold in holds if hold is not None and (hold.is_block or hold.is_open)]
-
-
-class Hold:
-    """
-    One use of an acquired lock by the application: either a `with` block or a successful call of `acquire()`.
-
-    Attributes:
-        lock: The lock object through which the lock was acquired.
-        owner: The thread or task that started the hold.
-        is_block: True while a `with` block is running that will end the hold.
-    """
-
-    def __init__(self, lock: object, owner: Owner | None, acquisition: Acquisition, *, is_block: bool) -> None:
-        self.lock = lock
-        self.owner = owner
-        self.acquisition = acquisition
-        self.is_block = is_block
-
-    @property
-    def is_open(self) -> bool:
-        """True if this hold has not been released yet, even if the lock was lost."""
-        return self.acquisition.is_used_by(self)
-
-    def describe(self) -> str:
-        if isinstance(self.owner, threading.Thread):
-            return f"this process (thread {self.owner.name!r})"
-        return "this process" if self.owner is None else f"this process (task {self.owner.get_name()!r})"
-
-    def begin(self, acquisition: Acquisition) -> None:
-        """
-        Attach this hold to `acquisition`.
-
-        This is called again if the lock is released and reacquired inside a block.
-        """
-        if acquisition is not self.acquisition:
-            if self.is_open:
-                self.abandon()  # the lost grant that this one replaces
-            self.acquisition = acquisition
-        _context_holds.set((*[ref(hold) for hold in context_holds() if hold is not self], ref(self)))
-        if not acquisition.retain(self):
-            acquisition.ensure_held()  # raises, because another thread has just released it
-
-    def release_gen(self, *, wait: bool = True) -> OpGen[bool]:
-        """
-        End this hold, and release the lock if nothing else uses it. Return False if the hold had already ended.
-
-        Raises:
-            LockLost: The lock had been lost.
-            ForkedError: The lock belongs to the parent process.
-        """
-        acquisition = self.acquisition
-        if acquisition.session.state is SessionState.INHERITED:
-            raise ForkedError(f"lock {acquisition.name!r} belongs to the parent process: acquire it again in this one")
-        if (keeper := _current_keeper(acquisition.spec.node)) is not None and self.is_open:
-            keeper.keep(acquisition)
-        was_held = acquisition.state != GrantState.LOST
-        users = acquisition.drop(self)
-        if users is None:
-            return False
-        if users == 0 and wait:
-            was_held &= yield from acquisition.release_gen()
-        elif users == 0:
-            acquisition.abandon()
-        if not was_held:
-            raise LockLost(
-                f"lock {acquisition.name!r} (token {acquisition.token}) was lost before it was released, so another "
-                "process may have held it in the meantime",
-                token=acquisition.token,
-            )
-        return True
-
-    def abandon(self) -> None:
-        """End this hold without waiting for the cluster or raising. It is safe to call this more than once."""
-        if self.acquisition.session.state is not SessionState.INHERITED:
-            self.acquisition.drop(self)
-            self.acquisition.abandon()
-
-
-# --- the lock ---------------------------------------------------------------------------------------------
 
 
 class LockBase:
@@ -755,7 +126,7 @@ class LockBase:
             self._pending[new] = None
             if self._nests and (outer := self._reenter(owner, is_block=is_block)) is not None:
                 hold.begin(outer)
-            elif (keeper := _current_keeper(self._node)) is not None:
+            elif (keeper := current_keeper(self._node)) is not None:
                 yield from keeper.acquire_gen(new, hold)
             else:
                 yield from new.acquire_gen()
@@ -847,7 +218,7 @@ class LockBase:
         Warn if the lock is about to be released before a framework, such as Django, has committed its pending work.
         """
         for framework in frameworks:
-            if (why := framework.explain_early_release()) and _current_keeper(self._node) is None:
+            if (why := framework.explain_early_release()) and current_keeper(self._node) is None:
                 # Between here and the application are the operation, two drivers and the lock's own method.
                 warnings.warn(why, RuntimeWarning, stacklevel=6)
 
@@ -863,7 +234,7 @@ class LockBase:
         blocks = list(self._blocks)
         if len(blocks) > 1:
             caller = self._caller()
-            recent = [reference() for reference in reversed(_context_holds.get())]
+            recent = [reference() for reference in reversed(hold_references.get())]
             own = [hold for hold in recent if hold and hold in self._blocks and hold.owner is caller]
             candidates = own or blocks
             # An interrupt in this method would leave the lock held, so do not examine the grants unless they differ.

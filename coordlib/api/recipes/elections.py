@@ -18,10 +18,11 @@ from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar,
 from coordlib.api.base import AsyncBlock, Node, Token, ask_gen
 from coordlib.api.decorators import check_function, check_result
 from coordlib.api.encoding.codec import NAME_SIZE_BYTES_MAX, decode_value, encode_key, encode_name, encode_value
+from coordlib.api.locks.acquisition import Acquisition, Hold, Owner
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
 from coordlib.api.locks.inspection import info_gen
-from coordlib.api.locks.lock import Acquisition, Hold, Lock, Owner
+from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer

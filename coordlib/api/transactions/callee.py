@@ -17,7 +17,7 @@ from typing import Final, Protocol
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope, ScopeRole, current_block
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.locks.lock import enter_keeper
+from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.initiator import TIMEOUT_MS_MAX

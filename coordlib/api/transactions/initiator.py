@@ -9,7 +9,7 @@ from coordlib.api.base import Node, ask_gen, ensure_running
 from coordlib.api.context.scope import Scope, ScopeRole, current_scope, innermost_scope
 from coordlib.api.context.turns import Turn
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.locks.lock import enter_keeper
+from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.routing import count_gen, once_routable
 from coordlib.api.transactions.coordinator import Coordinator

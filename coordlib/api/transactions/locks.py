@@ -19,7 +19,7 @@ from typing import Final
 
 from coordlib.api.base import Node
 from coordlib.api.context.scope import current_scope, live_scope
-from coordlib.api.locks.lock import Acquisition, Hold, context_holds
+from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import index_of, root_of
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError

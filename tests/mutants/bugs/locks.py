@@ -60,7 +60,7 @@ MUTANTS = (
         scenario("locks-an-acquisition-that-timed-out"),
         [
             Edit(
-                "coordlib.api.locks.lock:Acquisition._wait_in_queue_gen",
+                "coordlib.api.locks.acquisition:Acquisition._wait_in_queue_gen",
                 "            yield from self._leave_queue_gen()\n",
                 "            self._state = _mutant_hit(_State.IDLE)\n",
             )
@@ -149,6 +149,6 @@ MUTANTS = (
         "holder-confirms-a-break-and-goes-on",
         "the process releases a broken lock, but `ensure_held` still returns",
         Seeds(1),
-        [Edit("coordlib.api.locks.lock:Acquisition.broken", "self._state = _State.BROKEN", "_mutant_hit()")],
+        [Edit("coordlib.api.locks.acquisition:Acquisition.broken", "self._state = _State.BROKEN", "_mutant_hit()")],
     ),
 )

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from coordlib.api.encoding.codec import CANONICAL, encode_key, encode_name
-from coordlib.api.locks.lock import Acquisition
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks

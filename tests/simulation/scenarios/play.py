@@ -9,8 +9,8 @@ from copy import copy
 from dataclasses import replace
 from typing import Any, Final
 
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import Acquisition
 from coordlib.api.maps.map import ABSENT, _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config.model import Timing

@@ -9,8 +9,9 @@ from typing import Any, cast
 
 import pytest
 
+from coordlib.api.locks.acquisition import Acquisition, Hold, cancel_task
 from coordlib.api.locks.async_lock import AsyncLock
-from coordlib.api.locks.lock import LOST_HOLDS_MAX, Acquisition, Hold, Lock, cancel_task
+from coordlib.api.locks.lock import LOST_HOLDS_MAX, Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.cbor import encode
 from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, SessionExpired

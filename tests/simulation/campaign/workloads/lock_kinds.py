@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final, NamedTuple
 
+from coordlib.api.locks.acquisition import Acquisition, _State
 from coordlib.api.locks.grants import GrantState
 from coordlib.api.locks.inspection import break_gen, contenders_gen, locked_gen
-from coordlib.api.locks.lock import Acquisition, _State
 from coordlib.api.locks.spec import LockSpec, lock_spec, multilock_spec
 from coordlib.errors import LockCancelled, LockLost
 from coordlib.machine.locks import SHARED

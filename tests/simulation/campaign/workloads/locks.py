@@ -10,9 +10,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import GrantState
 from coordlib.api.locks.inspection import LockInfo, info_gen
-from coordlib.api.locks.lock import Acquisition
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.maps.map import ABSENT
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
