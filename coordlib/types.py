@@ -20,10 +20,12 @@ from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.locked import AsyncTryLock, TryLock
+from coordlib.api.maps.async_map import AsyncMap, AsyncPastMap
+from coordlib.api.maps.base import Version, VersionedValue
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
 from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
-from coordlib.api.maps.map import AsyncMap, AsyncPastMap, Map, PastMap, Version, VersionedValue
+from coordlib.api.maps.map import Map, PastMap
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.sequential import AsyncSequentialMap, SequentialMap
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch

@@ -1,5 +1,6 @@
 """The public names of `coordlib`, apart from its errors. The package imports this module lazily, on first use."""
 
+from coordlib.api.base import ABSENT
 from coordlib.api.cluster.async_cluster import AsyncCluster, connect_async
 from coordlib.api.cluster.cluster import Cluster, connect, local
 from coordlib.api.encoding.codec import Codec
@@ -8,8 +9,9 @@ from coordlib.api.locks.acquisition import cancel_task
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantState
 from coordlib.api.locks.lock import Lock
+from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.batches import Delete, Equals, Put, Unchanged
-from coordlib.api.maps.map import ABSENT, AsyncMap, Map
+from coordlib.api.maps.map import Map
 from coordlib.api.maps.watches import Change
 from coordlib.api.streams.aggregates import Aggregate
 from coordlib.api.streams.events import event

@@ -28,7 +28,7 @@ _PREFIXES: Final = {
     "locks/inspection": "locks",
     "locks/lock": "locks",
     "maps/backends": "maps",
-    "maps/map": "maps",
+    "maps/base": "maps",
     "recipes/prefixes": "folders",
     "streams/backends": "streams",
     "streams/stream": "streams",

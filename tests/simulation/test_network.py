@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.errors import StorageFailed
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.violation import Violation

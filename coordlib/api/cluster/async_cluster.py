@@ -24,10 +24,11 @@ from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
 from coordlib.api.locks.locked import AsyncTryLock, SkippingDecorator, locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
+from coordlib.api.maps.async_map import AsyncMap
+from coordlib.api.maps.base import is_sequential
 from coordlib.api.maps.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.maps.counters import AsyncCounter
 from coordlib.api.maps.eventual import AsyncEventualMap
-from coordlib.api.maps.map import AsyncMap, is_sequential
 from coordlib.api.maps.sequential import AsyncSequentialMap
 from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.recipes.elections import AsyncElection, LeaderOnly, once_per_gen

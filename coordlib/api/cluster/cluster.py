@@ -28,10 +28,11 @@ from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.locked import SkippingDecorator, TryLock, locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
+from coordlib.api.maps.base import is_sequential
 from coordlib.api.maps.batches import Batch, Equals, Unchanged
 from coordlib.api.maps.counters import Counter
 from coordlib.api.maps.eventual import EventualMap
-from coordlib.api.maps.map import Map, is_sequential
+from coordlib.api.maps.map import Map
 from coordlib.api.maps.sequential import SequentialMap
 from coordlib.api.recipes.barriers import Barrier, Latch
 from coordlib.api.recipes.elections import Election, LeaderOnly, once_per_gen

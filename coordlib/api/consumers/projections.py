@@ -26,7 +26,9 @@ from coordlib.api.feeds.positions import distance, latest, reaches, storable
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
-from coordlib.api.maps.map import AsyncMap, Map, _MapBase
+from coordlib.api.maps.async_map import AsyncMap
+from coordlib.api.maps.base import _MapBase
+from coordlib.api.maps.map import Map
 from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event

@@ -19,12 +19,13 @@ from __future__ import annotations
 from functools import reduce
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
-from coordlib.api.base import Node, Revision, ask_gen
+from coordlib.api.base import ABSENT, Node, Revision, ask_gen
 from coordlib.api.context.guards import Guard, fence_of
 from coordlib.api.context.scope import current_buffer
 from coordlib.api.encoding.codec import decode_key, encode_key
+from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
-from coordlib.api.maps.map import ABSENT, AsyncMap, Map
+from coordlib.api.maps.map import Map
 from coordlib.api.routing import root_of, together
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands

@@ -21,7 +21,7 @@ from coordlib.api.context.scope import current_buffer
 from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, encode_name, key_range
 from coordlib.api.encoding.values import HasValues, K, V
 from coordlib.api.encoding.versions import merge_all
-from coordlib.api.maps.map import updated_items
+from coordlib.api.maps.base import updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config.model import milliseconds

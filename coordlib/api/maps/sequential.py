@@ -19,8 +19,10 @@ from coordlib.api.base import Absent, Node, Revision
 from coordlib.api.context.scope import current_block, current_buffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, encode_key
 from coordlib.api.encoding.values import K, V
+from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import LocalMap, reach_gen
-from coordlib.api.maps.map import AsyncMap, Map, _MapBase
+from coordlib.api.maps.base import _MapBase
+from coordlib.api.maps.map import Map
 from coordlib.api.maps.watches import revision_gen
 from coordlib.api.routing import shard_for
 from coordlib.errors import CoordError

@@ -16,8 +16,9 @@ from coordlib.api.context.guards import Guard, fence_of
 from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_scope
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.encoding.values import K, V
+from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.counters import AsyncCounter, Counter
-from coordlib.api.maps.map import AsyncMap, Map
+from coordlib.api.maps.map import Map
 from coordlib.api.streams.stream import AsyncStream, Stream
 from coordlib.api.transactions import enlisting
 from coordlib.api.transactions.initiator import Options, join_or_begin

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.errors import QuotaExceeded
 from coordlib.node.client.session import RESEND_MS
 from coordlib.operations.request import SessionState

@@ -22,7 +22,7 @@ from typing import Any
 from unittest.mock import patch
 from uuid import UUID
 
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.errors import CoordError, InvariantViolation, Overloaded, QuotaExceeded, StorageCorrupt
 from coordlib.operations.request import Pause, Request
 from coordlib.testing.simulation.choices import Choices

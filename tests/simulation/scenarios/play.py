@@ -9,9 +9,10 @@ from copy import copy
 from dataclasses import replace
 from typing import Any, Final
 
+from coordlib.api.base import ABSENT
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant
-from coordlib.api.maps.map import ABSENT, _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config.model import Timing
 from coordlib.errors import CoordError

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from coordlib.api.base import ask_gen
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
 from coordlib.machine.limits import Limits
 from coordlib.node.member.kernel import MemberKernel

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordlib.api.maps.map import ABSENT
+from coordlib.api.base import ABSENT
 from coordlib.operations.request import OpGen
 from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
 

@@ -10,11 +10,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
 
+from coordlib.api.base import ABSENT
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import GrantState
 from coordlib.api.locks.inspection import LockInfo, info_gen
 from coordlib.api.locks.spec import lock_spec
-from coordlib.api.maps.map import ABSENT
 from coordlib.errors import LockLost, LockTimeout, SessionExpired
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState

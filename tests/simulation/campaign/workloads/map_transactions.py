@@ -14,7 +14,7 @@ from coordlib.api.base import Node
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_key
 from coordlib.api.maps.backends import MapBackend, TransactionMap
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.errors import KeyExists, TransactionConflict
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream

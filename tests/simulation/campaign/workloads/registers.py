@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from coordlib.api.maps.map import ABSENT, VersionedValue
+from coordlib.api.base import ABSENT
+from coordlib.api.maps.base import VersionedValue
 from coordlib.errors import KeyExists
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream

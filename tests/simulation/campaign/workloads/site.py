@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final, NoReturn
 
 from coordlib.api.base import Node
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.errors import ClusterClosed, DefiniteError, FatalError, IndeterminateError, LeadershipLost
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.choices import RandomStream

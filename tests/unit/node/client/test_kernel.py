@@ -10,7 +10,7 @@ import pytest
 
 import coordlib
 from coordlib import cbor
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.errors import NoQuorum
 from coordlib.node.client.kernel import DETOUR_MS
 from coordlib.node.client.session import RESEND_MS

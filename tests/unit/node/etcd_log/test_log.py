@@ -11,7 +11,7 @@ import pytest
 
 from coordlib.api.admin.operating import transfer_gen
 from coordlib.api.base import ask_gen
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, Overloaded, QuotaExceeded, StorageCorrupt, UpgradeNeeded, UsageError
 from coordlib.machine.features import Feature

@@ -9,7 +9,7 @@ import pytest
 from coordlib import cbor
 from coordlib.api.admin.operating import transfer_gen
 from coordlib.api.base import ask_gen
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, ConfigError, RemoteProtocolError, UpgradeNeeded
 from coordlib.machine.counters import Counters

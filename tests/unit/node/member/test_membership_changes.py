@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from coordlib.api.admin.members import _MembersBase
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
 from coordlib.machine.members import MemberRegistry

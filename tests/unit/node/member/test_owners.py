@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing
 from coordlib.machine.sessions import Sessions
 from coordlib.node.member.owners import REPORT_AGAIN_MS, SessionOwners

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.api.maps.map import _MapBase
+from coordlib.api.maps.base import _MapBase
 from coordlib.cbor import decode
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied

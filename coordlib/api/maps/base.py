@@ -1,0 +1,357 @@
+"""
+The operations that `Map` and `AsyncMap` share, and the types of their results.
+
+Each operation encodes keys and values, passes them to a backend (see `backends`), and decodes the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from functools import partial
+from itertools import starmap
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack, cast
+
+from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
+from coordlib.api.context.guards import Guard, guard_of
+from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
+from coordlib.api.encoding.values import HasValues, K, V
+from coordlib.api.maps.backends import (
+    KeyExpiry,
+    MapBackend,
+    MapReads,
+    PastMapReads,
+    ReplicatedMap,
+    TransactionMap,
+    encode_ttl,
+)
+from coordlib.api.maps.ranges import KeyRange, encode_range
+from coordlib.api.maps.watches import only, revision_gen, wait_for_gen
+from coordlib.api.routing import shard_for
+from coordlib.config.model import milliseconds
+from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
+from coordlib.machine.commands import INT_RANGE, UINT_MAX
+from coordlib.machine.maps import Maps
+from coordlib.operations.request import OpGen
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["Version", "VersionedValue", "is_sequential", "updated_items"]
+
+if TYPE_CHECKING:
+    from typing import Never
+
+    from coordlib.api.encoding.values import DefaultOrNone
+
+_NONE: Never = cast("Never", None)
+
+
+class VersionedValue(NamedTuple, Generic[V]):
+    """
+    A value together with the revisions at which its key was created and last modified, and the key's version number.
+    """
+
+    value: V
+    create_revision: Revision
+    mod_revision: Revision
+    version: int
+
+
+def is_sequential(consistency: str, resolve: str | None = None) -> bool:
+    """
+    Validate `consistency` and return True if it is "sequential".
+
+    Raises:
+        UsageError: The consistency level is unknown, or `resolve` was given although only eventual maps accept it.
+    """
+    if consistency not in ("linearizable", "sequential"):
+        raise UsageError(f"consistency must be 'linearizable', 'sequential' or 'eventual'; got {consistency!r}")
+    if resolve is not None:
+        raise UsageError(f"resolve= needs consistency='eventual': a {consistency} map has no conflicts")
+    return consistency == "sequential"
+
+
+def updated_items(other: Any, pairs: dict[str, Any], ttl: object) -> list[tuple[Any, Any]]:
+    """
+    Convert the arguments of `update` to a list of (key, value) pairs.
+
+    Raises:
+        UsageError: `ttl` is ambiguous, because `dict.update` would treat it as a key and the caller may have intended
+            that.
+    """
+    if ttl is not NOT_GIVEN and (pairs or other is NOT_GIVEN):
+        raise UsageError(
+            "ttl= of update() could be meant as a key here; nothing was written. Give all keys in a mapping: "
+            "update({'a': 1}, ttl=60), or update({'ttl': 60})"
+        )
+    if other is NOT_GIVEN:
+        other = ()
+    elif isinstance(other, Mapping):
+        other = other.items()
+    elif hasattr(other, "keys"):
+        other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118  # the protocol of dict.update
+    return [*other, *pairs.items()]
+
+
+class Version(NamedTuple, Generic[V]):
+    """
+    One entry in the history of a key.
+
+    `value` is the value that was set at `revision`, or `coordlib.ABSENT` if the key was removed.
+
+    `time` comes from the cluster's clock (see `Change`). It is None if the value predates the map's retained history.
+    """
+
+    revision: Revision
+    time: datetime | None
+    value: V | Absent
+
+
+class _MapBase(HasValues[K, V]):
+    """The base class of `Map` and `AsyncMap`, which encodes arguments, calls the backend and decodes the results."""
+
+    def __init__(
+        self,
+        node: Node,
+        name: str,
+        codec: Codec | None = None,
+        value_type: type[V] | None = None,
+        *,
+        within: WriteBuffer | None = None,
+    ) -> None:
+        super().__init__(name, codec, value_type)
+        self._node = node = shard_for(node, name)
+        self._replicated = ReplicatedMap(node, encode_name(name, "map"))
+        self._within = within  # set by `Transaction.map`
+        if within is not None:
+            within.use(self._node)
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    @property
+    def _backend(self) -> MapBackend:
+        buffer = self._within or current_buffer(self._node)
+        return self._replicated if buffer is None else TransactionMap(buffer, self._replicated.name)
+
+    def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
+        key: K = decode_key(key_data)
+        return key, self._decode(key, data)
+
+    def _found(self, data: bytes | None, key: K, default: DefaultOrNone) -> V | DefaultOrNone:
+        if data is not None:
+            return self._decode(key, data)
+        if default is NOT_GIVEN:
+            raise self._missing(key)
+        return default
+
+    @property
+    def _reads(self) -> MapReads:
+        return self._backend
+
+    def _get_gen(self, key: K, default: DefaultOrNone, revision: int | None = None) -> OpGen[V | DefaultOrNone]:
+        reads = self._reads if revision is None else self._reads_at(revision)
+        return self._found((yield from reads.get_gen(encode_key(key))), key, default)
+
+    def _reads_at(self, revision: int) -> MapReads:
+        if type(revision) is not int or revision < 0:
+            raise UsageError(f"a revision must be a non-negative integer; got {revision!r}")
+        return PastMapReads(self._node, self._replicated.name, revision)
+
+    def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
+        found: list[Version[V]] = []
+        data, at = encode_key(key), None
+        try:
+            while limit is None or len(found) < limit:
+                body = Maps.versions.encode(
+                    self._replicated.name, data, at, UINT_MAX if limit is None else limit - len(found)
+                )
+                rows, is_more = yield from ask_gen(self._node, RequestKind.QUERY, body)
+                for revision, time_ms, value in rows:
+                    time = None if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
+                    found.append(Version(revision, time, ABSENT if value is None else self._decode(key, value)))
+                if not is_more:
+                    break
+                at = rows[-1][0] - 1
+        except RevisionCompacted:
+            pass  # the remaining versions have just been dropped from the history
+        return found
+
+    def _keep_history_gen(self, changes: int | None, seconds: float | None) -> OpGen[None]:
+        if changes is not None and (type(changes) is not int or changes < 0):
+            raise UsageError(f"changes= must be a non-negative integer, or None for the default; got {changes!r}")
+        age_ms = None if seconds is None else milliseconds(seconds, "seconds", high=10**12)
+        yield from ask_gen(
+            self._node, RequestKind.COMMAND, Maps.keep_history.encode(self._replicated.name, changes, age_ms)
+        )
+
+    def _get_versioned_gen(self, key: K) -> OpGen[VersionedValue[V] | None]:
+        if self._backend is not self._replicated:
+            raise UsageError(
+                "get_versioned() does not work in a transaction: use get(), or read the version before it begins"
+            )
+        found, create, mod, version, _ = yield from self._replicated.get_versioned_gen(encode_key(key))
+        if found is None:
+            return None
+        return VersionedValue(self._decode(key, found), Revision(create), Revision(mod), version)
+
+    def _ttl_gen(self, key: K) -> OpGen[float | None]:
+        self._check_outside("ttl()")
+        exists, seconds = yield from self._replicated.ttl_gen(encode_key(key))
+        if not exists:
+            raise self._missing(key)
+        return seconds
+
+    def _check_outside(self, method: str) -> None:
+        if self._backend is not self._replicated:
+            raise UsageError(f"{method} does not work in a transaction: call it before the transaction begins")
+
+    def _watch_arguments(
+        self, key: K, prefix: str | bytes | None, since: int | None
+    ) -> tuple[Any, str, Span, int | None, Callable[[K, bytes], V]]:
+        self._check_outside("watch()")
+        if key is not NOT_GIVEN and prefix is not None:
+            raise UsageError("watch() accepts a key or a prefix, not both")
+        span = key_range(prefix) if key is NOT_GIVEN else only(encode_key(key))
+        return self._node, self.name, span, since, self._decode
+
+    def _revision_gen(self) -> OpGen[Revision]:
+        self._check_outside("revision()")
+        return revision_gen(self._node)
+
+    def _wait_for_gen(
+        self, key: K, predicate: Callable[[V], object] | Absent | None, timeout: float | None
+    ) -> OpGen[V]:
+        self._check_outside("wait_for()")
+        decode = partial(self._decode, key)
+        return wait_for_gen(self._node, self._replicated.name, encode_key(key), decode, predicate, timeout)
+
+    def _contains_gen(self, key: Any) -> OpGen[bool]:
+        return self._reads.contains_gen(encode_key(key))
+
+    def _len_gen(self) -> OpGen[int]:
+        return self._reads.len_gen()
+
+    def _keys_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[K]]:
+        return list(map(decode_key, (yield from self._reads.keys_gen(*encode_range(**wanted)))))
+
+    def _items_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[tuple[K, V]]]:
+        found = yield from self._reads.items_gen(*encode_range(**wanted))
+        return list(starmap(self._decode_item, found))
+
+    def _merge_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
+        """Update `items` in place to preserve fields that exist only in the stored values. See `HasValues._merge`."""
+        if self._has_classes:
+            stored = yield from self._backend.stored_gen(list(items))
+            for (key, data), old in zip(items.items(), stored, strict=True):
+                items[key] = self._merge(decode_key(key), old, data)
+
+    def _put_gen(
+        self,
+        key: K,
+        value: V,
+        guard: Guard | None,
+        ttl: float | None = None,
+        ephemeral: bool = False,
+        *,
+        is_new: bool = False,
+    ) -> OpGen[Revision]:
+        items = {encode_key(key): self._encode(value)}
+        if not is_new:
+            yield from self._merge_gen(items)
+        item = items.popitem()
+        encoded_guard, ttl_ms = guard_of(guard, self._node), encode_ttl(self._node, ttl)
+        if ephemeral:
+            self._check_outside("ephemeral=True")
+            put = self._replicated.put_expiring_gen(*item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new)
+        elif is_new:
+            put = self._backend.insert_gen(*item, encoded_guard, ttl_ms)
+        else:
+            put = self._backend.put_gen(*item, encoded_guard, ttl_ms)
+        return Revision((yield from put))
+
+    def _insert_gen(
+        self, key: K, value: V, guard: Guard | None, ttl: float | None = None, ephemeral: bool = False
+    ) -> OpGen[Revision]:
+        return self._put_gen(key, value, guard, ttl, ephemeral, is_new=True)
+
+    def _add_gen(self, key: K, amount: int, guard: Guard | None, ttl: float | None = None) -> OpGen[int]:
+        if type(amount) is not int or amount not in INT_RANGE:
+            raise UsageError(f"the amount must be an int that fits in 64 bits; got {amount!r:.50}")
+        if self._codec is not CANONICAL and self._codec.encode(amount) != CANONICAL.encode(amount):
+            raise UsageError(
+                "add() cannot be used because the map's codec does not store plain integers: use "
+                "compare_and_set() or a transaction"
+            )
+        return self._backend.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
+
+    def _delete_gen(self, key: K, guard: Guard | None) -> OpGen[bool]:
+        return self._backend.delete_gen(encode_key(key), guard_of(guard, self._node))
+
+    def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard | None) -> OpGen[V | DefaultOrNone]:
+        found = yield from self._backend.pop_gen(encode_key(key), guard_of(guard, self._node))
+        return self._found(found, key, default)
+
+    def _popitem_gen(self) -> OpGen[tuple[K, V]]:
+        found = yield from self._backend.popitem_gen()
+        if found is None:
+            raise KeyMissing(f"map {self.name!r} is empty")
+        return self._decode_item(*found)
+
+    def _setdefault_gen(self, key: K, default: V, ttl: float | None = None) -> OpGen[V]:
+        found = yield from self._backend.setdefault_gen(
+            encode_key(key), self._encode(default), encode_ttl(self._node, ttl)
+        )
+        return self._decode(key, found)
+
+    def _update_gen(
+        self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN
+    ) -> OpGen[None]:
+        ttl_ms = None if ttl is NOT_GIVEN else encode_ttl(self._node, ttl)
+        if guard is not NOT_GIVEN and not hasattr(guard, "token"):
+            raise UsageError(
+                "guard= of update() must be the grant of a lock; to set the key 'guard', use "
+                f"update({{'guard': ...}}). Got {guard!r:.50}; nothing was written"
+            )
+        items = {}
+        for key, value in updated_items(other, pairs, ttl):
+            try:
+                items[encode_key(key)] = self._encode(value)
+            except UsageError as error:
+                raise UsageError(f"key {key!r:.50}: {error}") from None
+        if items:
+            yield from self._merge_gen(items)
+            yield from self._backend.update_gen(
+                items, None if guard is NOT_GIVEN else guard_of(guard, self._node), ttl_ms
+            )
+
+    def _clear_gen(self) -> OpGen[int]:
+        return self._backend.clear_gen()
+
+    def _compare_and_set_gen(
+        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard | None, ttl: float | None = None
+    ) -> OpGen[bool]:
+        old, data = (None if isinstance(value, Absent) else self._encode(value) for value in (expected, new))
+        key_data, ttl_ms = encode_key(key), encode_ttl(self._node, ttl)
+        if self._is_typed and old is not None:
+            (stored,) = yield from self._backend.stored_gen([key_data])
+            if self._is_equal(stored, old):
+                old, data = stored, data and self._merge(key, stored, data)
+        return (yield from self._backend.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node), ttl_ms))
+
+
+class _PastBase(_MapBase[K, V]):
+    """The base class of `PastMap` and `AsyncPastMap`, which directs all reads to a fixed revision."""
+
+    def __init__(self, present: _MapBase[K, V], revision: int) -> None:
+        super().__init__(present._node, present.name, present._codec)
+        self.revision = revision
+        self._past = self._reads_at(revision)
+
+    def __repr__(self) -> str:
+        return f"<coordlib.{type(self).__name__} {self.name!r} at {self.revision}>"
+
+    @property
+    def _reads(self) -> MapReads:
+        return self._past
