@@ -98,7 +98,7 @@ def three_members(start_three_members: Callable[..., ThreeMembers]) -> ThreeMemb
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     The end of a block waits for its services, even if the machine pauses.
 

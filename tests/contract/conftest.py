@@ -30,11 +30,11 @@ import pytest
 
 import coordlib
 from tests.support.backends import BACKENDS
-from tests.support.blocking_adapter import Face
+from tests.support.blocking_adapter import BlockingAdapter
 
 REFUSALS = {"shards": "cannot be used in one atomic step: this cluster has shards"}
 SAMPLE_ONE_IN = 40
-FACE = pytest.StashKey[Face]()
+FACE = pytest.StashKey[BlockingAdapter]()
 
 
 class Cell(NamedTuple):
@@ -86,7 +86,7 @@ def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
         with backend(coordlib.Cluster, request) as handle, handle:
             yield handle
         return
-    with backend(coordlib.AsyncCluster, request) as handle, closing(Face()) as face:
+    with backend(coordlib.AsyncCluster, request) as handle, closing(BlockingAdapter()) as face:
         request.node.stash[FACE] = face
         try:
             face.run_task(handle.start())

@@ -23,8 +23,8 @@ from typing import IO
 
 from tests.faults.rig.netns import NamespaceNetwork
 from tests.faults.rig.workspace import Workspace
-from tests.support.command_line import SECRET
-from tests.support.programs import HERE, until
+from tests.support.clusters import SECRET
+from tests.support.programs import ROOT, until
 from tests.support.status_site import TOKEN, Site
 
 MEMBERS = ("shop-0", "shop-1", "shop-2")
@@ -42,7 +42,7 @@ class Pods(ExitStack):
         self.directory = workspace.directory
         self.network = NamespaceNetwork(workspace.tag, MEMBERS, ["client", "outside"])
         asyncio.run(self.network.open())
-        guide = (HERE / "docs/operate/deployment.md").read_text(encoding="utf-8")
+        guide = (ROOT / "docs/operate/deployment.md").read_text(encoding="utf-8")
         self.settings = dict(re.findall(r'\{name: COORDLIB_(\w+), value: "?([^"}]+)', guide))
         self.settings |= {"SECRET_FILE": "secret", "HTTP_TOKEN": TOKEN}
         (self.directory / "secret").write_text(SECRET)
@@ -58,7 +58,7 @@ class Pods(ExitStack):
         """Start Python in a container of this pod."""
         settings = {**self.settings, "NODE": name, "DATA_DIR": f"{name}/coordlib"}
         environment = {f"COORDLIB_{key}": value for key, value in settings.items()}
-        environment |= {"PATH": os.environ["PATH"], "PYTHONPATH": f"{HERE}:{HERE / 'transports'}"}
+        environment |= {"PATH": os.environ["PATH"], "PYTHONPATH": f"{ROOT}:{ROOT / 'transports'}"}
         script = 'exec "$@"' if name == "outside" else 'mount --bind hosts /etc/hosts && exec "$@"'
         container = ("unshare", "--mount", "--pid", "--kill-child", "sh", "-c", script, "sh")
         process = subprocess.Popen(
@@ -105,7 +105,7 @@ class Pods(ExitStack):
 
     def follow_recipe(self, title: str) -> None:
         """Run the commands under a heading of docs/operate/backups.md, as Kubernetes would."""
-        page = (HERE / "docs/operate/backups.md").read_text(encoding="utf-8")
+        page = (ROOT / "docs/operate/backups.md").read_text(encoding="utf-8")
         script = page.split(f"### {title}\n")[1].split("```sh\n")[1].split("```")[0]
         for line in script.replace(" && ", "\n").splitlines():
             match shlex.split(line):

@@ -20,7 +20,7 @@ from celery import Celery
 import coordlib
 from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
-from tests.support.programs import HERE, has_ended, host_of, until
+from tests.support.programs import ROOT, has_ended, host_of, until
 
 APPLICATION = """
 import asyncio, os, coordlib
@@ -118,7 +118,7 @@ class Server:
                 text=True,
                 env={
                     **{name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")},
-                    "PYTHONPATH": os.pathsep.join(map(str, (HERE, HERE / "transports", directory))),
+                    "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "transports", directory))),
                     "QUEUE": json.dumps(queue),
                     "COORDLIB_CLUSTER": "shop",
                     "COORDLIB_NODE": "n1",
@@ -259,7 +259,7 @@ def test_runserver_hosts_services_and_keeps_a_local_cluster_over_a_reload(tmp_pa
     files = {"manage": MANAGE, "shop": APPLICATION, "wsgi": RELOADING, "urls": "urlpatterns = []"}
     for name, text in files.items():
         (tmp_path / f"{name}.py").write_text(text)
-    environment = {"PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}", "COORDLIB_LOCAL_DIR": "local"}
+    environment = {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}", "COORDLIB_LOCAL_DIR": "local"}
     command = [sys.executable, "manage.py", "runserver"]
     lines = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=100).splitlines()
     assert [line for line in lines if line.startswith("visit")] == ["visit 1 True", "visit 2 True"]

@@ -18,7 +18,7 @@ from coordlib import system
 from coordlib.system import ProcessWatcher, identify_process
 from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
-from tests.support.programs import HERE
+from tests.support.programs import ROOT
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="imitates the others, and looks into /proc")
 
@@ -53,7 +53,7 @@ def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
     (folder / "sitecustomize.py").write_text(f"from tests.support.imitation import imitate; imitate({platform!r})")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
     environment.update({f"COORDLIB_{name.upper()}": value for name, value in settings.items()})
-    environment["PYTHONPATH"] = os.pathsep.join(map(str, (folder, HERE, HERE / "transports")))
+    environment["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT, ROOT / "transports")))
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     with open(folder / "errors", "w") as errors:  # not a pipe: a member's process would keep it open
         ended = subprocess.run(

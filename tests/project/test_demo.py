@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.programs import HERE, until
+from tests.support.programs import ROOT, until
 
 pytestmark = pytest.mark.slow
 
 
 @contextmanager
 def started(directory: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    paths = os.pathsep.join([str(HERE), str(HERE / "transports")])
+    paths = os.pathsep.join([str(ROOT), str(ROOT / "transports")])
     with subprocess.Popen(
         [sys.executable, "-m", "examples.demo", *arguments],
         env={**os.environ, "PYTHONPATH": paths, "TMPDIR": str(directory), "DEMO_OF_TEST": str(directory)},

@@ -148,7 +148,7 @@ def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRe
         if BLOCK.search(text)
     ],
 )
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_commit_timeouts")
 def test_the_page_runs(
     page: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

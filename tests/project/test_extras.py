@@ -12,9 +12,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.support.programs import HERE
+from tests.support.programs import ROOT
 
-PROJECT = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 
 SQLALCHEMY = "import sqlalchemy; databases.SQLAlchemy('db', sqlalchemy.create_engine('{}://')).close()"

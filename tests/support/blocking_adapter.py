@@ -1,7 +1,7 @@
 """
 Lets a test that is written for `Cluster` drive an `AsyncCluster`.
 
-An event loop runs on a thread of its own. `Face.wrap` gives a handle for asyncio the looks of the one for threads: a
+An event loop runs on a thread of its own. `BlockingAdapter.wrap` gives a handle for asyncio the looks of the one for threads: a
 call runs in the loop, and its result is awaited there. `with` becomes `async with`, and `for` becomes `async for`.
 
 Each calling thread has one task, because a task owns a lock as a thread does. Each call sees and changes the context
@@ -30,7 +30,7 @@ AWAIT_THEIR_FUNCTIONS = {"before_commit", "on_commit", "on_abort", "barrier", "c
 _MISSING = object()
 
 
-class Face:
+class BlockingAdapter:
     """The event loop of one test."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class Face:
         self._own = threading.local()
         self._tasks: list[asyncio.Task[None]] = []
         self._proxies: dict[int, Proxy] = {}
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._main()), name="asyncio-face")
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._main()), name="blocking-adapter")
         self._thread.start()
         self._loop, self._stop = self._started.result()
 
@@ -84,8 +84,8 @@ class Face:
 
     def wrap(self, value: Any) -> Any:
         """A proxy for a handle for asyncio, always the same one. Any other value stays as it is."""
-        is_handle = type(value).__name__.lstrip("_").startswith("Async")
-        if not (is_handle or isinstance(value, AsyncIterator | AbstractAsyncContextManager)):
+        is_async = type(value).__name__.lstrip("_").startswith("Async")
+        if not (is_async or isinstance(value, AsyncIterator | AbstractAsyncContextManager)):
             return value
         kind = Proxy
         if isinstance(value, coordlib.AsyncMap | coordlib.types.AsyncPastMap):
@@ -127,7 +127,7 @@ def _within(context: contextvars.Context, coroutine: Coroutine[Any, Any, Any]) -
 
 
 def _unwrap(value: Any) -> Any:
-    return value._handle if isinstance(value, Proxy) else value
+    return value._wrapped if isinstance(value, Proxy) else value
 
 
 def _as_async(value: Any) -> Any:
@@ -150,55 +150,55 @@ def _as_async(value: Any) -> Any:
 class Proxy:
     """A handle for asyncio that is used as one for threads. Private attributes are those of the handle."""
 
-    _face: Face
-    _handle: Any
+    _adapter: BlockingAdapter
+    _wrapped: Any
 
-    def __init__(self, face: Face, handle: Any) -> None:
-        vars(self).update(_face=face, _handle=handle)
+    def __init__(self, adapter: BlockingAdapter, wrapped: Any) -> None:
+        vars(self).update(_adapter=adapter, _wrapped=wrapped)
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         """So that the library accepts a proxy within another object, as in `Put(proxy, key, value)`."""
-        return type(self._handle)
+        return type(self._wrapped)
 
     def __getattr__(self, name: str) -> Any:
-        face, found = self._face, getattr(self._handle, name)
+        adapter, found = self._adapter, getattr(self._wrapped, name)
         if name.startswith("_"):
             return found
         if inspect.isawaitable(found):
-            return face.run(lambda: found)
+            return adapter.run(lambda: found)
         if not (inspect.isroutine(found) or isinstance(found, functools.partial)):
-            return face.wrap(found)
+            return adapter.wrap(found)
 
         def method(*args: Any, **kwargs: Any) -> Any:
             if name == "transactional" and args:
-                return face.decorate(found, *args)
-            if name in DECORATORS and isinstance(self._handle, coordlib.AsyncCluster):
-                return functools.partial(face.decorate, found(*args, **kwargs))
+                return adapter.decorate(found, *args)
+            if name in DECORATORS and isinstance(self._wrapped, coordlib.AsyncCluster):
+                return functools.partial(adapter.decorate, found(*args, **kwargs))
             if name in AWAIT_THEIR_FUNCTIONS:
                 args = tuple(map(_as_async, args))
-            return face.call(found, *args, **kwargs)
+            return adapter.call(found, *args, **kwargs)
 
         return method
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._handle, name, value)
+        setattr(self._wrapped, name, value)
 
     def __repr__(self) -> str:
-        return repr(self._handle)
+        return repr(self._wrapped)
 
     def __enter__(self) -> Any:
-        return self._face.call(self._handle.__aenter__)
+        return self._adapter.call(self._wrapped.__aenter__)
 
     def __exit__(self, *exception: Any) -> Any:
-        return self._face.call(self._handle.__aexit__, *exception)
+        return self._adapter.call(self._wrapped.__aexit__, *exception)
 
     def __iter__(self) -> Iterator[Any]:
-        iterator: Iterator[Any] = self._face.call(self._handle.__aiter__)
+        iterator: Iterator[Any] = self._adapter.call(self._wrapped.__aiter__)
         return iterator
 
     def __next__(self) -> Any:
-        found = self._face.call(anext, self._handle, _MISSING)
+        found = self._adapter.call(anext, self._wrapped, _MISSING)
         if found is _MISSING:
             raise StopIteration
         return found
@@ -235,20 +235,20 @@ class EventualMapProxy(Proxy):
     """An `AsyncEventualMap` has the operators itself, because they do not wait."""
 
     def __getitem__(self, key: Any) -> Any:
-        return self._face.call(self._handle.__getitem__, key)
+        return self._adapter.call(self._wrapped.__getitem__, key)
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        self._face.call(self._handle.__setitem__, key, value)
+        self._adapter.call(self._wrapped.__setitem__, key, value)
 
     def __delitem__(self, key: Any) -> None:
-        self._face.call(self._handle.__delitem__, key)
+        self._adapter.call(self._wrapped.__delitem__, key)
 
     def __contains__(self, key: Any) -> bool:
-        return bool(self._face.call(self._handle.__contains__, key))
+        return bool(self._adapter.call(self._wrapped.__contains__, key))
 
     def __len__(self) -> int:
-        return int(self._face.call(len, self._handle))
+        return int(self._adapter.call(len, self._wrapped))
 
     def __iter__(self) -> Iterator[Any]:
-        keys: list[Any] = self._face.call(list, self._handle)
+        keys: list[Any] = self._adapter.call(list, self._wrapped)
         return iter(keys)

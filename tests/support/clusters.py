@@ -32,7 +32,7 @@ from tests.support.programs import until
 
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
-STEADY = (3.0, 4.5)
+LONG_ELECTION_TIMEOUT = (3.0, 4.5)
 """An election timeout that keeps the leader on a busy machine."""
 LOCAL_OWNER = f"local.{os.getpid()}"
 
@@ -113,7 +113,7 @@ class ThreeMembers:
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.directory = directory
-        self.settings = {"isolation": "thread", "election_timeout": STEADY, **settings}
+        self.settings = {"isolation": "thread", "election_timeout": LONG_ELECTION_TIMEOUT, **settings}
         self.members: dict[str, str] = {}
         self.nodes: dict[str, coordlib.Cluster] = {}
 

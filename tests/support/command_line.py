@@ -14,10 +14,7 @@ import pytest
 from coordlib import Cluster
 from coordlib.cli.app import main
 from coordlib.testing.ports import free_endpoints
-from coordlib.wire.keys import generate_secret
-from tests.support.clusters import STEADY, elect, no_handover
-
-SECRET = generate_secret(bytes)
+from tests.support.clusters import LONG_ELECTION_TIMEOUT, SECRET, elect, no_handover
 
 
 def free_endpoint() -> str:
@@ -44,7 +41,7 @@ class Members:
             start_timeout=start_timeout,
             shards=self.shards,
             isolation="thread",
-            election_timeout=STEADY,
+            election_timeout=LONG_ELECTION_TIMEOUT,
         )
 
     def start(self, names: list[str]) -> None:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
-HERE = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[2]
 BEGIN = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
 NO_CPYTHON_TESTS = (
     f"CPython's test suite is not installed: apt-get install libpython3.{sys.version_info.minor}-testsuite"
@@ -47,7 +47,7 @@ class Program:
             [sys.executable, "-W", "ignore", "-c", BEGIN + code],
             stdout=subprocess.PIPE,
             text=True,
-            env={**inherited, "PYTHONPATH": f"{HERE}{os.pathsep}{HERE / 'transports'}", **environment},
+            env={**inherited, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}", **environment},
         )
 
     def line(self) -> str:
@@ -85,6 +85,13 @@ class Background:
     def result(self) -> object:
         self._thread.join()
         return self._future.result()
+
+
+def in_another_thread(function: Callable[[], object]) -> None:
+    """Call `function` on a new thread, and wait for it to return."""
+    thread = threading.Thread(target=function)
+    thread.start()
+    thread.join()
 
 
 def in_threads(count: int, function: Callable[[], object]) -> None:

@@ -26,12 +26,11 @@ from coordlib.wire.keys import generate_secret
 from examples.demo.hosts import kill_member
 from tests.faults.rig.network import Link, Seen, links_between
 from tests.faults.rig.proxy import ProxyNetwork
+from tests.support.programs import ROOT
 
 __all__ = ["Application", "Links", "RemoteMembers", "Requests"]
 
 T = TypeVar("T")
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 class Application:
@@ -208,7 +207,7 @@ class RemoteMembers:
     def __enter__(self) -> Self:
         try:
             for name in self.endpoints:
-                self.restart(name, is_waited_for=False)
+                self.restart(name, wait=False)
             for member in self.members.values():
                 member.reply()
         except BaseException:
@@ -231,11 +230,11 @@ class RemoteMembers:
         given = {"positional": ["bench"], "arguments": arguments}
         return Application(name, given, f"{directory}.log", program=self._program, directory=directory)
 
-    def restart(self, name: str, *, is_waited_for: bool = True) -> None:
-        """Restart a member with its own disk. With `is_waited_for=False`, call its `reply()` later."""
+    def restart(self, name: str, *, wait: bool = True) -> None:
+        """Restart a member with its own disk. With `wait=False`, call its `reply()` later."""
         self.members[name] = self._member(name)
         self.members[name].begin("start")
-        if is_waited_for:
+        if wait:
             self.members[name].reply()
 
     def leader(self, timeout_seconds: float = 10.0) -> Application:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from typing import Any
 
 from coordlib.machine.transactions import Transactions
@@ -12,12 +11,6 @@ from coordlib.txn.branches import Finish, PreparedBranch, Vote
 from coordlib.txn.gtid import resource_tag
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
-
-
-def in_another_thread(change: Any) -> None:
-    thread = threading.Thread(target=change)
-    thread.start()
-    thread.join()
 
 
 class Store:
@@ -90,6 +83,6 @@ class StoreBranch:
         self.resource.held.pop((self.gtid, self.bqual), None)
 
 
-def _resolve(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
+def resolve_gen(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
     reply: bytes = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to)
     return reply

@@ -25,7 +25,7 @@ from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import _listing
 from tests.support.clusters import SECRET, client_of
 from tests.support.programs import until
-from tests.support.resources import Store, _resolve
+from tests.support.resources import Store, resolve_gen
 
 TAGS = [next(f"{{{n}}}" for n in range(99) if shard_of(str(n), 3) == index) for index in range(3)]
 """One for each shard."""
@@ -116,7 +116,7 @@ def test_recovery_finds_a_commit_on_any_shard(cluster: coordlib.Cluster) -> None
     with cluster.transaction() as tx:
         tx.enlist(store).append("row")
         cluster.map(TAGS[2])["k"] = 1
-    cluster._node.run(_resolve(tx.gtid))  # the other shards record an abort
+    cluster._node.run(resolve_gen(tx.gtid))  # the other shards record an abort
     assert (cluster.outcome(tx.gtid), store.rows) == ("committed", ["row"])
     until(lambda: not cluster.stats()["shards"][2]["transactions"]["pending"])
 
@@ -125,9 +125,9 @@ def test_an_abort_by_recovery_binds_every_shard(cluster: coordlib.Cluster) -> No
     store = cluster.resource(Store("orders"))
     with pytest.raises(coordlib.TransactionAborted, match="resolved"), cluster.transaction() as tx:
         tx.enlist(store).append("row")
-        cluster._node.run(_resolve(tx.gtid, to=0))
+        cluster._node.run(resolve_gen(tx.gtid, to=0))
         assert cluster.outcome(tx.gtid) == "none"  # one shard alone cannot tell
-        cluster._node.run(_resolve(tx.gtid))
+        cluster._node.run(resolve_gen(tx.gtid))
         cluster.map(TAGS[2])["k"] = 1
     assert (cluster.outcome(tx.gtid), store.rows, len(cluster.map(TAGS[2]))) == ("aborted", [], 0)
 

@@ -15,7 +15,8 @@ from coordlib.api.encoding.codec import encode_key
 from coordlib.errors import TransactionConflict, VoteMissing
 from coordlib.machine.maps import Maps
 from tests.support.locks import wait_for_waiters
-from tests.support.resources import Store, in_another_thread
+from tests.support.programs import in_another_thread
+from tests.support.resources import Store
 
 
 def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:

@@ -14,7 +14,7 @@ import pytest
 import coordlib
 from coordlib.errors import IndeterminateError, NoQuorum, ServiceError, TransactionAborted, UsageError
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 class OutOfStock(LookupError):

@@ -23,7 +23,7 @@ from tests.support.clusters import SECRET
 from tests.support.programs import service_of, until
 from tests.support.resources import Store
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 Connect = Callable[[], coordlib.Cluster]
 

@@ -33,7 +33,7 @@ from coordlib.wire.messages import RequestKind
 from tests.support.clusters import ThreeMembers
 from tests.support.resources import OnePhaseStore, Store
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 class Shelf:

@@ -10,7 +10,7 @@ import pytest
 import coordlib
 from coordlib.errors import ServiceUnreachable, TransactionAborted, UsageError
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])

@@ -28,8 +28,8 @@ from coordlib.errors import (
 )
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
-from tests.support.programs import until
-from tests.support.resources import OnePhaseStore, Store, StoreBranch, in_another_thread
+from tests.support.programs import in_another_thread, until
+from tests.support.resources import OnePhaseStore, Store, StoreBranch
 
 T = TypeVar("T")
 

@@ -30,8 +30,8 @@ from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import entries
 from tests.support.forking import in_child
-from tests.support.programs import service_of
-from tests.support.resources import OnePhaseStore, Store, _resolve, in_another_thread
+from tests.support.programs import in_another_thread, service_of
+from tests.support.resources import OnePhaseStore, Store, resolve_gen
 
 
 def time_ms(cluster: coordlib.Cluster) -> int:
@@ -603,7 +603,7 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     here = cluster.stats()["transactions_here"]
     assert here["in_doubt"] == 1
     assert here["in_doubt_oldest_ms"] >= 3000
-    assert commands.decode_reply(cluster._node.run(_resolve(gtid)))[0] == TxStatus.ABORTED
+    assert commands.decode_reply(cluster._node.run(resolve_gen(gtid)))[0] == TxStatus.ABORTED
     cluster._coordinator.agent.recover()
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)

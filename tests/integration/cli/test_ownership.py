@@ -15,7 +15,8 @@ import coordlib
 from coordlib.config.model import MemberSettings
 from coordlib.node.process.directory import MemberDirectory
 from coordlib.storage.segments import directory_error
-from tests.support.command_line import SECRET, CommandLine, Members
+from tests.support.clusters import SECRET
+from tests.support.command_line import CommandLine, Members
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files to another user")
 

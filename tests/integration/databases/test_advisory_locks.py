@@ -19,7 +19,7 @@ from tests.support.engines import Order
 from tests.support.programs import until
 from tests.support.resources import Store
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 HELD = "SELECT classid, objid, objsubid, mode FROM pg_locks WHERE locktype = 'advisory'"
 

@@ -26,7 +26,7 @@ from coordlib.errors import TransactionAborted, UsageError
 from tests.support.databases import Postgres, sql
 from tests.support.notes_app.base import asgi_server
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 Scenario = Callable[[AsyncCluster, AsyncSQLAlchemy], Awaitable[None]]
 Run = Callable[..., list[str]]

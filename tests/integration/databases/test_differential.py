@@ -25,7 +25,7 @@ from coordlib.testing.databases import PostgreSQLServer
 from tests.support.notes_app import with_sqlalchemy
 from tests.support.notes_app.base import POOL_SIZE, SCHEMA, TENANTS, Mode, Service
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 ORIGIN = "http://notes"
 BURST = 16  # the server's max_prepared_transactions

@@ -38,7 +38,7 @@ from coordlib.txn.branches import Finish
 from tests.support.databases import Clock
 from tests.support.programs import pause, until
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 Register = Callable[..., Django]
 

@@ -37,7 +37,7 @@ from coordlib.txn.commit import Unfinished
 from tests.support.databases import INSERT, Either, Maria, Postgres
 from tests.support.interruption import Signal
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 @pytest.fixture

@@ -18,8 +18,7 @@ from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.ports import free_port
 from tests.integration.cli.conftest import _no_settings
-from tests.support.clusters import OTHER_SECRET, assert_start_fails
-from tests.support.command_line import SECRET
+from tests.support.clusters import OTHER_SECRET, SECRET, assert_start_fails
 from tests.support.etcd import PASSWORD, Secured, etcdctl, secured, servers
 from tests.support.programs import until
 

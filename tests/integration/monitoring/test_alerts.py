@@ -17,11 +17,12 @@ import pytest
 
 import coordlib
 from tests.integration.cli.conftest import solo as solo
-from tests.support.command_line import SECRET, Members
-from tests.support.programs import HERE, until
+from tests.support.clusters import SECRET
+from tests.support.command_line import Members
+from tests.support.programs import ROOT, until
 from tests.support.status_site import site_of
 
-PATH = HERE / "docs" / "operate" / "alerts.yml"
+PATH = ROOT / "docs" / "operate" / "alerts.yml"
 RULES = PATH.read_text(encoding="utf-8")
 ALERTS = re.findall(r"alert: Coordlib(\w+)", RULES)
 METRICS = set(re.findall(r"\bcoordlib_\w+", RULES))

@@ -13,7 +13,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 import coordlib
-from tests.support.command_line import SECRET, free_endpoint
+from tests.support.clusters import SECRET
+from tests.support.command_line import free_endpoint
 from tests.support.programs import Program
 from tests.support.status_site import Site
 

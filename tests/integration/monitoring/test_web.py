@@ -23,11 +23,12 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.monitoring.overview import ROWS_MAX
 from coordlib.txn.gtid import join_gtid
 from coordlib.wire.messages import RequestKind
-from tests.support.command_line import SECRET, free_endpoint, start_members
-from tests.support.programs import HERE, Program, until
+from tests.support.clusters import SECRET
+from tests.support.command_line import free_endpoint, start_members
+from tests.support.programs import ROOT, Program, until
 from tests.support.status_site import TOKEN, Site, site_of
 
-GUIDE = (HERE / "docs/operate/monitoring.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs/operate/monitoring.md").read_text(encoding="utf-8")
 OWNER = f"local.{os.getpid()}"
 
 

@@ -457,7 +457,7 @@ def test_the_quorum_is_lost_before_the_decision(deployment: Deployment, monkeypa
     assert outcome == "TransactionOutcomeUnknown"
     assert len(deployment.prepared()) == 2
     for name in victims:
-        deployment.fleet.restart(name, is_waited_for=False)
+        deployment.fleet.restart(name, wait=False)
     for name in victims:
         deployment.fleet.members[name].reply()
     deployment.until(lambda: not deployment.prepared() and not deployment.pending(), Bounds.told + Bounds.decided)

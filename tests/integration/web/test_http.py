@@ -32,7 +32,7 @@ from tests.support.databases import INSERT, Postgres
 from tests.support.programs import until
 from tests.support.web_shop import LONG, ORIGIN, Network, Shop, Undo, serving
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ from tests.support.resources import Store
 from tests.support.services import call
 from tests.support.web_shop import LONG, ORIGIN, Network, Shop, Undo, serving
 
-pytestmark = pytest.mark.usefixtures("patient")
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 @pytest.fixture
