@@ -18,8 +18,8 @@ import pytest
 
 from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
-from tests.simulation.campaign import campaign
-from tests.simulation.campaign.campaign import MARKS_FROM_SEEDS, Outcome, main
+from tests.simulation.campaign import cli
+from tests.simulation.campaign.cli import MARKS_FROM_SEEDS, Outcome, main
 from tests.simulation.campaign.plan import Plan, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate
 from tests.simulation.campaign.workloads import Workload
@@ -42,9 +42,9 @@ def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def run_seeds(seeds: Sequence[int], **_: Any) -> Iterator[Outcome]:
         for seed in seeds:
-            yield campaign._run_one(seed)
+            yield cli._run_one(seed)
 
-    monkeypatch.setattr(campaign, "run_seeds", run_seeds)
+    monkeypatch.setattr(cli, "run_seeds", run_seeds)
 
 
 def good_outcome(seed: int, **more: Any) -> Outcome:
@@ -68,7 +68,7 @@ def stage(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[int, str | None], 
     def run_seeds(seeds: Sequence[int], *, jobs: int, hash_seed: str | None = None) -> Iterator[Outcome]:
         return (outcome(seed, hash_seed) for seed in seeds)
 
-    monkeypatch.setattr(campaign, "run_seeds", run_seeds)
+    monkeypatch.setattr(cli, "run_seeds", run_seeds)
 
 
 def command_of(shown: str) -> list[str]:
@@ -89,9 +89,9 @@ def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
 
     The campaign names the check, and needs no fault to repeat it.
     """
-    monkeypatch.setattr(campaign, "draw_plan", shortened)
+    monkeypatch.setattr(cli, "draw_plan", shortened)
     monkeypatch.setattr(
-        campaign, "simulate", lambda seed, plan=None, **more: simulate(seed, plan or shortened(seed), **more)
+        cli, "simulate", lambda seed, plan=None, **more: simulate(seed, plan or shortened(seed), **more)
     )
     monkeypatch.setattr("coordlib.raft.progress.value_reached", max)
     assert main(["--seeds", f"{SEED}-{SEED}"]) == 1
@@ -103,7 +103,7 @@ def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     assert main(arguments) == 1
     assert re.search(r"^at \d+ ms: commit quorum: ", capsys.readouterr().out, re.MULTILINE)
     monkeypatch.undo()
-    monkeypatch.setattr(campaign, "draw_plan", shortened)
+    monkeypatch.setattr(cli, "draw_plan", shortened)
     assert main(arguments) == 0, "without the bug the same command finds nothing"
 
 
@@ -119,7 +119,7 @@ def test_only_the_faults_that_are_needed_are_in_the_command(
             raise Violation("one vote", "as planted")
         return Report(seed)
 
-    monkeypatch.setattr(campaign, "simulate", needs_two)
+    monkeypatch.setattr(cli, "simulate", needs_two)
     assert main(["--seeds", f"{SEED}-{SEED}"]) == 1
     arguments = command_of(capsys.readouterr().out)
     assert arguments[:4] == ["--seed", str(SEED), "--faults", "1,6"]
@@ -227,7 +227,7 @@ def hang_at_seed_two(seed: int) -> Outcome:
 @pytest.mark.slow
 def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
     """Its end also ends the other processes of the pool. Their seeds run again."""
-    outcomes = sorted(campaign.run_seeds(range(6), jobs=2, run=hang_at_seed_two, limit_seconds=1.0))
+    outcomes = sorted(cli.run_seeds(range(6), jobs=2, run=hang_at_seed_two, limit_seconds=1.0))
     assert [outcome.seed for outcome in outcomes] == [0, 1, 2, 3, 4, 5]
     assert [outcome.check for outcome in outcomes] == ["", "", "hangs", "", "", ""]
     assert "in loop_for_ever" in outcomes[2].message
@@ -240,7 +240,7 @@ def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
 @pytest.mark.slow
 def test_the_history_of_a_run_can_be_written_to_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker can read the file of `--history`, and finds it legal."""
-    monkeypatch.setattr(campaign, "draw_plan", shortened)
+    monkeypatch.setattr(cli, "draw_plan", shortened)
     path = tmp_path / "history.jsonl"
     assert main(["--seed", str(SEED), "--history", str(path)]) == 0
     operations = load(path)

@@ -1,3 +1,3 @@
-from tests.simulation.campaign.campaign import main
+from tests.simulation.campaign.cli import main
 
 raise SystemExit(main())

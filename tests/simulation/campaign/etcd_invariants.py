@@ -24,7 +24,7 @@ from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import RecoveredGroup
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.checks.invariants import Invariants, _Committed, _Life
-from tests.simulation.checks.model import Observed
+from tests.simulation.checks.log_model import Observed
 from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["EtcdInvariants"]

@@ -35,11 +35,11 @@ from coordlib.wire.messages import RequestKind
 from tests.simulation.campaign import workloads
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
 from tests.simulation.campaign.etcd_invariants import EtcdInvariants
+from tests.simulation.campaign.membership_changes import Operator
 from tests.simulation.campaign.minority import FaultyMinority
-from tests.simulation.campaign.operator import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
 from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
-from tests.simulation.campaign.shards import ShardedRun
+from tests.simulation.campaign.sharded_run import ShardedRun
 from tests.simulation.campaign.workloads import Workload
 from tests.simulation.checks import marks
 from tests.simulation.checks.invariants import Invariants

@@ -68,10 +68,10 @@ from coordlib.storage.base import DiskIdentity, Persist, RecoveredGroup
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.checks.configurations import Configurations
-from tests.simulation.checks.decisions import Decisions
-from tests.simulation.checks.lifetimes import Lifetimes
+from tests.simulation.checks.log_model import LogModel, Observed, parts_of
 from tests.simulation.checks.marks import Marks, during_snapshot
-from tests.simulation.checks.model import LogModel, Observed, parts_of
+from tests.simulation.checks.session_expiry import Lifetimes
+from tests.simulation.checks.transaction_model import Decisions
 
 __all__ = ["Invariants"]
 

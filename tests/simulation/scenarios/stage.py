@@ -29,8 +29,8 @@ from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.log_model import Observed
 from tests.simulation.checks.marks import Marks
-from tests.simulation.checks.model import Observed
 from tests.simulation.scenarios.wires import AUTOMATIC, Envelope, MessageList, PlainLinks, StageLinks, StageTransport
 
 __all__ = ["Actor", "Stage", "StageClient", "StageDisk", "StageMember"]

@@ -12,8 +12,8 @@ from coordlib.machine.effects import Applied, LockBroken
 from coordlib.machine.locks import SHARED, Locks, _LockTable
 from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind
+from tests.simulation.checks.log_model import LogModel
 from tests.simulation.checks.marks import Marks
-from tests.simulation.checks.model import LogModel
 from tests.support.harnesses.machine import Driver, ready, restore, snapshot
 
 PLAIN = Locks.acquire.encode(b"a")

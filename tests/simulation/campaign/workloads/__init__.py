@@ -20,10 +20,13 @@ from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
+from tests.simulation.campaign.workloads.administration import Operators
+from tests.simulation.campaign.workloads.atomic_counters import Sums
 from tests.simulation.campaign.workloads.bank import Bank
+from tests.simulation.campaign.workloads.base import Service, Site, Worker
 from tests.simulation.campaign.workloads.batch_writes import BatchWrites
 from tests.simulation.campaign.workloads.bursts import Bursts
-from tests.simulation.campaign.workloads.counters import Counters
+from tests.simulation.campaign.workloads.cas_counters import Counters
 from tests.simulation.campaign.workloads.event_streams import EventStreams
 from tests.simulation.campaign.workloads.eventual_maps import EventualMaps
 from tests.simulation.campaign.workloads.expiring_keys import ExpiringKeys
@@ -35,12 +38,9 @@ from tests.simulation.campaign.workloads.lock_kinds import LockKinds
 from tests.simulation.campaign.workloads.locks import Locks
 from tests.simulation.campaign.workloads.map_history import MapHistory
 from tests.simulation.campaign.workloads.map_transactions import MapTransactions
-from tests.simulation.campaign.workloads.operators import Operators
 from tests.simulation.campaign.workloads.recipes import Recipes
 from tests.simulation.campaign.workloads.registers import Registers
 from tests.simulation.campaign.workloads.sequential_maps import SequentialMaps
-from tests.simulation.campaign.workloads.site import Service, Site, Worker
-from tests.simulation.campaign.workloads.sums import Sums
 from tests.simulation.campaign.workloads.tickets import Tickets
 from tests.simulation.campaign.workloads.watches import Watches
 from tests.simulation.checks.marks import Marks

@@ -16,7 +16,7 @@ The checks, during the run or at its end:
 * At the end nothing is in doubt and nothing is pending.
 
 The stores are in `stores`, the part of each process in `bank_process`, and the model of the log in
-`tests.simulation.checks.decisions`.
+`tests.simulation.checks.transaction_model`.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from tests.simulation.campaign.workloads.bank_process import (
     Settings,
     Transfer,
 )
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
-from tests.simulation.campaign.workloads.stores import BALANCE, Book, FailingJournal, Ledger, Part, State
-from tests.simulation.checks.decisions import Decision, Decisions
+from tests.simulation.campaign.workloads.bank_stores import BALANCE, Book, FailingJournal, Ledger, Part, State
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.transaction_model import Decision, Decisions
 
 __all__ = ["Bank"]
 

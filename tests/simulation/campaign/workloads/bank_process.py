@@ -38,8 +38,8 @@ from coordlib.txn.service import RemoteParticipant, ServiceCall, Status, Verb, d
 from coordlib.txn.service_branches import BranchState, ServiceBranch, ServiceBranches
 from coordlib.txn.transaction import StateChange, TransactionRecord
 from coordlib.wire.messages import CallStatus, RequestKind
-from tests.simulation.campaign.workloads.site import Task, Worker
-from tests.simulation.campaign.workloads.stores import BALANCE, Connection, Ledger, LedgerHandler, Part
+from tests.simulation.campaign.workloads.bank_stores import BALANCE, Connection, Ledger, LedgerHandler, Part
+from tests.simulation.campaign.workloads.base import Task, Worker
 from tests.simulation.locks import acquire_gen
 
 if TYPE_CHECKING:

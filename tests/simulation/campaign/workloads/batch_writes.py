@@ -7,8 +7,8 @@ from typing import Any
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.keys import Keys
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.rotating_keys import Keys
 
 __all__ = ["BatchWrites"]
 

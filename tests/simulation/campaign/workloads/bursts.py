@@ -9,7 +9,7 @@ from coordlib.machine import commands
 from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen, Request, Success, Together
 from coordlib.wire.messages import RequestKind
-from tests.simulation.campaign.workloads.site import Service, Task, Worker
+from tests.simulation.campaign.workloads.base import Service, Task, Worker
 
 __all__ = ["Bursts"]
 

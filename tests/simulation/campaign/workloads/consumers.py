@@ -13,7 +13,7 @@ from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Site, Task, Worker
 
 __all__ = ["Consumers"]
 

@@ -18,8 +18,8 @@ from coordlib.api.streams.subscriptions import _SubscriptionBase
 from coordlib.errors import RevisionCompacted, VersionConflict
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 from tests.simulation.campaign.workloads.consumers import Consumers
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
 
 __all__ = ["EventStreams"]
 

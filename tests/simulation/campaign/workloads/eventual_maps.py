@@ -18,7 +18,7 @@ from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["EventualMaps"]

@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 from coordlib.api.base import ABSENT
 from coordlib.api.maps.backends import KeyExpiry
 from coordlib.operations.request import OpGen, Pause
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.ttls import Ttls
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.key_expiry import Ttls
 
 __all__ = ["TTLS_MS", "ExpiringKeys"]
 

@@ -5,7 +5,7 @@ and one with a wrong clock. Ids are minted in *series*, one by one or in blocks,
 are closed, and end with their processes.
 
 The replies to a process tell which windows it has, so each id can be checked at once. The model of the log is in
-`tests.simulation.checks.model`.
+`tests.simulation.checks.log_model`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from coordlib.operations.request import OpGen, Pause, Request
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess, Process
 from coordlib.wire.messages import RequestKind
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Handle", "Ids", "Name"]
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from coordlib.errors import KeyExists
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Inserts"]
 

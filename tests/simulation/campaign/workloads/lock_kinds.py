@@ -13,7 +13,7 @@ from coordlib.errors import LockCancelled, LockLost
 from coordlib.machine.locks import SHARED
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Service, Site, Task, Worker
 from tests.simulation.locks import acquire_gen
 
 __all__ = ["LockKinds"]

@@ -20,8 +20,8 @@ from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState
 from coordlib.operations.request import Expiry, OpGen, Request, SessionState, SessionView
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.keys import Key, Keys
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.rotating_keys import Key, Keys
 from tests.simulation.locks import acquire_gen, attempt_gen
 
 __all__ = ["Hold", "Locks"]

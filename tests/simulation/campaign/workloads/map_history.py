@@ -11,7 +11,7 @@ from coordlib.api.maps.map import PastMap
 from coordlib.errors import RevisionCompacted
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 
 __all__ = ["MapHistory"]
 

@@ -21,8 +21,8 @@ from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.txn.commit import CommitContext, commit_gen
 from coordlib.txn.transaction import TransactionRecord
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.contents import Place
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.map_model import Place
 
 __all__ = ["MapTransactions"]
 

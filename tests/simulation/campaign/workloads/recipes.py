@@ -17,9 +17,9 @@ from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.contents import Contents, Place
-from tests.simulation.checks.ttls import shortest_ms
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.key_expiry import shortest_ms
+from tests.simulation.checks.map_model import Contents, Place
 
 __all__ = ["Recipes"]
 

@@ -10,8 +10,8 @@ from coordlib.api.maps.base import VersionedValue
 from coordlib.errors import KeyExists
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.keys import Key, Keys
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.rotating_keys import Key, Keys
 
 __all__ = ["Registers"]
 

@@ -10,8 +10,8 @@ from coordlib.api.maps.batches import Delete, Put, _BatchBase
 from coordlib.api.maps.sequential import _ASK, AsyncSequentialMap
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.contents import Place
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.checks.map_model import Place
 
 __all__ = ["SequentialMaps"]
 

@@ -11,7 +11,7 @@ from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import VALUE_AT
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Service, Site, Task, Worker
 
 __all__ = ["Watches"]
 

@@ -19,7 +19,7 @@ from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, 
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workloads.load import Load
-from tests.simulation.checks.contents import Contents
+from tests.simulation.checks.map_model import Contents
 from tests.simulation.checks.marks import Marks
 from tests.support.linearizability.history import HistoryWriter
 

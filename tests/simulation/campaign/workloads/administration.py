@@ -16,7 +16,7 @@ from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import load_backup, skip_ahead
 from coordlib.storage.memory import MemoryEvents
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Operators"]
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from coordlib.api.maps.counters import _CounterBase
 from coordlib.operations.request import OpGen
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Sums"]
 

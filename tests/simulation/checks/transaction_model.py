@@ -17,9 +17,9 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.violation import Violation
 from coordlib.txn.gtid import mint_ms_of
-from tests.simulation.checks.contents import MAP_COMMANDS, Contents
+from tests.simulation.checks.log_model import Observed, parts_of
+from tests.simulation.checks.map_model import MAP_COMMANDS, Contents
 from tests.simulation.checks.marks import Marks
-from tests.simulation.checks.model import Observed, parts_of
 
 __all__ = ["Decision", "Decisions"]
 

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from coordlib.api.base import ABSENT
 from coordlib.operations.request import OpGen
-from tests.simulation.campaign.workloads.site import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
 
 __all__ = ["Counters"]
 

@@ -32,12 +32,12 @@ from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.branches import Vote
 from tests.simulation.campaign.workloads import STEPS_MAX
+from tests.simulation.campaign.workloads.bank_stores import Book, BookBranch, Connection, Part
+from tests.simulation.campaign.workloads.base import Site
 from tests.simulation.campaign.workloads.expiring_keys import TTLS_MS
 from tests.simulation.campaign.workloads.load import Load
-from tests.simulation.campaign.workloads.site import Site
-from tests.simulation.campaign.workloads.stores import Book, BookBranch, Connection, Part
+from tests.simulation.checks.key_expiry import Ttls
 from tests.simulation.checks.marks import Marks
-from tests.simulation.checks.ttls import Ttls
 from tests.support.linearizability import Verdict, check
 from tests.support.linearizability.history import HistoryWriter
 

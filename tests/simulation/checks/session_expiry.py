@@ -13,8 +13,8 @@ from typing import Any
 from coordlib.operations.request import SessionState, SessionView
 from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests
+from tests.simulation.checks.log_model import Observed
 from tests.simulation.checks.marks import Marks
-from tests.simulation.checks.model import Observed
 
 __all__ = ["Lifetimes"]
 

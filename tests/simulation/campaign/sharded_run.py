@@ -32,13 +32,13 @@ from coordlib.testing.simulation.standard import Standard
 from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
-from tests.simulation.campaign.operator import Operator
+from tests.simulation.campaign.membership_changes import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
-from tests.simulation.campaign.workloads.sharded import Shop
+from tests.simulation.campaign.workloads.cross_shard import Shop
 from tests.simulation.checks.invariants import Invariants
+from tests.simulation.checks.key_expiry import Ttls
 from tests.simulation.checks.marks import Marks
-from tests.simulation.checks.ttls import Ttls
 from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["ShardedRun", "shard_worlds"]

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.site import Outcome, Site, Task
+from tests.simulation.campaign.workloads.base import Outcome, Site, Task
 
 __all__ = ["Key", "Keys"]
 
