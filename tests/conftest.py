@@ -7,6 +7,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,11 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import coordlib
+from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from tests.support.clusters import ThreeMembers
+from tests.support.command_line import Members, start_members
+from tests.support.database_servers import running
 from tests.support.etcd import servers
 
 pytest.register_assert_rewrite("tests.support.conformance")
@@ -61,6 +65,25 @@ def interrupts() -> Iterator[None]:
 @pytest.fixture
 def cluster(coordlib_cluster: coordlib.Cluster) -> coordlib.Cluster:
     return coordlib_cluster
+
+
+@pytest.fixture
+def solo(tmp_path: Path) -> Iterator[Members]:
+    """A running cluster with a single member, named "solo"."""
+    with closing(start_members(["solo"], tmp_path)) as members:
+        yield members
+
+
+@pytest.fixture(scope="session")
+def postgresql_server() -> Iterator[PostgreSQLServer]:
+    with running(PostgreSQLServer) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def mariadb_server() -> Iterator[MariaDBServer]:
+    with running(MariaDBServer) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

@@ -1,13 +1,12 @@
-"""Database servers, one of each kind for all tests here.
-
-Tests are skipped if a server is not installed. With REQUIRE_DATABASES=1 they fail instead.
-"""
+"""Fixtures that the integration tests share. The database servers come from tests/conftest.py."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,20 +14,9 @@ import pytest
 import coordlib
 from coordlib.databases import watchdog
 from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
-from tests.support.databases import Clock, Maria, Postgres, running
+from tests.support.command_line import Members, start_members
+from tests.support.databases import Clock, Maria, Postgres
 from tests.support.engines import Application
-
-
-@pytest.fixture(scope="session")
-def postgresql_server() -> Iterator[PostgreSQLServer]:
-    with running(PostgreSQLServer) as server:
-        yield server
-
-
-@pytest.fixture(scope="session")
-def mariadb_server() -> Iterator[MariaDBServer]:
-    with running(MariaDBServer) as server:
-        yield server
 
 
 @pytest.fixture
@@ -72,3 +60,18 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(watchdog, "monotonic", clock)
     return clock
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> Iterator[Members]:
+    """Three running members with a leader."""
+    members = start_members(["a", "b", "c"], tmp_path)
+    yield members
+    members.discard()
+
+
+@pytest.fixture
+def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the developer's own COORDLIB_* variables from the environment."""
+    for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
+        monkeypatch.delenv(name)

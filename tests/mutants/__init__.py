@@ -1,5 +1,7 @@
-"""Planted bugs: a test of the tests. See docs/internals/contributing.md.
+"""
+Mutation testing: plant known bugs, and check that the tests find them. See docs/internals/contributing.md.
 
-Begin with `mutant.py`, which says what a planted bug is. `bugs/` lists them. `__main__.py` starts one `worker.py` for
-each bug, and `patching.py` puts the bug into that process. `conditions.py` stands alone: it makes bugs mechanically.
+Start with `mutant.py`, which defines a planted bug, and `bugs/`, which lists them. `__main__.py` runs `worker.py` once
+for each bug, and `patching.py` injects the bug into that process. `conditions.py` is a separate tool that generates
+mutants automatically.
 """

@@ -1,4 +1,4 @@
-"""Plant bugs, one at a time. The check that a bug names must fail with the bug, and pass without it."""
+"""Plant bugs one at a time, and verify that each bug's test or seed fails with the bug and passes without it."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.mutants.worker import Finding
 ROOT = Path(__file__).resolve().parents[2]
 
 SEEDS_MAX = 100
-"""If one seed in ten finds a bug, so many miss it less than once in 10,000 runs."""
+"""If one seed in ten finds a bug, the chance that 100 seeds all miss it is below 1 in 10,000."""
 
 
 def _run(name: str, *checks: str) -> Finding:
     command = [sys.executable, "-m", "tests.mutants.worker", name, *checks]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise ChildProcessError(f"the worker ended with {done.returncode}\n{done.stderr[-4000:]}")
+        raise ChildProcessError(f"the worker exited with status {done.returncode}\n{done.stderr[-4000:]}")
     return Finding(**json.loads(done.stdout.splitlines()[-1]))
 
 
@@ -36,7 +36,7 @@ def _fails_without_a_bug(check: str) -> bool:
 
 
 def _examine(mutant: Mutant) -> tuple[bool, str]:
-    """Return whether the bug was found, and by what, or why not."""
+    """Return whether the bug was detected, and a message that names the failing check or explains the miss."""
     by = mutant.found_by
     checks = [str(by.first + n * by.step) for n in range(SEEDS_MAX)] if isinstance(by, Seeds) else [by]
     try:
@@ -46,7 +46,7 @@ def _examine(mutant: Mutant) -> tuple[bool, str]:
         if not finding.check:
             return False, f"{by} passes with the bug"
         if _fails_without_a_bug(finding.check):
-            return False, f"it also fails without the bug: {finding.message}"
+            return False, f"the check also fails without the bug: {finding.message}"
     except ChildProcessError as error:
         return False, str(error)
     return True, finding.message
@@ -64,13 +64,13 @@ def _report(mutant: Mutant) -> bool:
 def main() -> int:
     """Return 0 if every bug was found."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"a bug, or one of: {', '.join(AREAS)}")
-    parser.add_argument("--sample", type=int, metavar="COUNT", help="plant only so many")
-    parser.add_argument("--key", help="chooses the sample, for example the hash of a commit; default: random")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"a bug's name, or an area: {', '.join(AREAS)}")
+    parser.add_argument("--sample", type=int, metavar="COUNT", help="plant a random sample of COUNT bugs")
+    parser.add_argument("--key", help="the seed for --sample, such as a commit hash (default: random)")
     parser.add_argument("--jobs", type=int, default=2)
     options = parser.parse_args()
     if unknown := set(options.names) - MUTANTS.keys() - AREAS.keys():
-        parser.error(f"unknown: {', '.join(sorted(unknown))}")
+        parser.error(f"unknown bugs or areas: {', '.join(sorted(unknown))}")
     mutants = [one for name in options.names or AREAS for one in AREAS.get(name) or [MUTANTS[name]]]
     if options.sample:
         mutants = random.Random(options.key).sample(mutants, min(options.sample, len(mutants)))

@@ -1,9 +1,10 @@
-"""Mechanical mutation: is there a test for each condition of a module? A plugin for pytest; see docs/internals/contributing.md.
+"""
+A pytest plugin that checks whether every condition in a module is tested. See docs/internals/contributing.md.
 
 A *mutant* forces one condition to be true or false, or drops one operand of `and` or `or`. The modules are compiled
-once, with a probe around each condition. A first run notes the values that each test sees. Then a forked child for each
-mutant runs only the tests that it would affect, until one fails. A mutant that *survives* needs a test, or its check is
-needless.
+once, with a probe around each condition. A first run records the values that each test sees. Then, for each mutant, a
+forked child runs the affected tests until one fails. If a mutant *survives*, either a test is missing or the condition
+is unnecessary.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from _pytest.assertion.rewrite import AssertionRewritingHook
 from _pytest.runner import runtestprotocol
 
 Report = Callable[[object], None]
-Mutant = tuple[str, bool]  # the place and text of a condition, and the value that it is forced to
+Mutant = tuple[str, bool]  # the location and text of a condition, and the value that it is forced to
 
 mutants: list[Mutant] = []
-affecting: set[Mutant] = set()  # these would have changed a value in the present test
+affecting: set[Mutant] = set()  # the mutants that would have changed a value in the current test
 active: dict[str, bool] = {}
 
 
@@ -67,24 +68,24 @@ def with_probes(path: str) -> CodeType:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--mutate", action="append", help="the path of a module to mutate; may be repeated")
     parser.addoption("--only", type=Path, help="the output of an earlier run: try only its survivors")
-    parser.addoption("--seconds", type=float, default=5.0, help="time for the tests of one mutant")
+    parser.addoption("--seconds", type=float, default=5.0, help="the time budget for the tests of one mutant")
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Runs before coordlib is imported."""
+    """Install the instrumented modules. pytest calls this hook before coordlib is imported."""
     codes = {os.path.abspath(path): with_probes(path) for path in early_config.known_args_namespace.mutate}
     patch, load = pytest.MonkeyPatch(), SourceFileLoader.get_code
     patch.setattr(SourceFileLoader, "get_code", lambda self, name: codes.get(self.path) or load(self, name))
     # coordlib has a plugin for pytest, so pytest would load its modules itself, to rewrite their asserts.
     sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, AssertionRewritingHook)]
     patch.setattr("builtins._probe", probe, raising=False)
-    # No time for shrinking.
+    # Skip shrinking, which is slow and does not change whether a test fails.
     hypothesis.settings.register_profile("mutants", phases=["explicit", "generate"])
     hypothesis.settings.load_profile("mutants")
 
 
 def in_child(work: Callable[[Report], None]) -> list[Any]:
-    """Fork, and return the results that `work` has reported until it ended or was killed."""
+    """Run `work` in a forked child, and return everything that it reported before it exited or was killed."""
     with tempfile.TemporaryFile(buffering=0) as file:
         if not (pid := os.fork()):
             try:
@@ -111,14 +112,18 @@ def trace(items: list[pytest.Item], report: Report) -> None:
             report((number, time.process_time() - start_cpu, time.monotonic() - start, affecting))
 
 
-def attack(mutant: Mutant, tests: list[tuple[pytest.Item, float, float]], report: Report) -> None:
-    """Reports before each test, and once more if all have passed. A test that takes far too long counts as failed."""
+def run_with_mutant(mutant: Mutant, tests: list[tuple[pytest.Item, float, float]], report: Report) -> None:
+    """
+    Activate the mutant, and run the tests until one fails or takes far longer than usual.
+
+    Report each test's id before running it, and report None if all of them pass.
+    """
     active.update([mutant])
     for item, cpu_s, real_s in tests:
         report(item.nodeid)
         signal.setitimer(signal.ITIMER_PROF, 0.5 + 4 * cpu_s)
         signal.setitimer(signal.ITIMER_REAL, 5 + 5 * real_s)
-        item.repr_failure = lambda *_, **__: os._exit(0)  # type: ignore[method-assign]  # a traceback takes long
+        item.repr_failure = lambda *_, **__: os._exit(0)  # type: ignore[method-assign]  # skips the slow traceback
         if not passes(item):
             return
     report(None)
@@ -129,7 +134,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
     gc.freeze()  # otherwise each child copies all memory
     traces = in_child(partial(trace, items))
     for number in set(range(len(items))) - {number for number, *_ in traces}:
-        say("left out, because it fails without a mutant:", items[number].nodeid)
+        say("skipped because it fails without a mutant:", items[number].nodeid)
     if not any(seen for *_, seen in traces):
         raise pytest.UsageError("these tests reach no condition of the modules to mutate")
     kills: Counter[str] = Counter()
@@ -138,11 +143,11 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
         if options.only and f" tests: {text}\n" not in options.only.read_text():
             continue
         tests = [(items[number], cpu_s, real_s) for number, cpu_s, real_s, seen in traces if mutant in seen]
-        # Cheap tests first, and those that have killed before.
+        # Prefer tests that are fast or have already killed other mutants.
         tests.sort(key=lambda test: (test[2] + 0.005) / (1 + kills[test[0].nodeid]))
         spent = 0.0
         chosen = [test for test in tests if (spent := spent + test[2]) <= options.seconds] or tests[:1]
-        killer = in_child(partial(attack, mutant, chosen))[-1] if chosen else None
+        killer = in_child(partial(run_with_mutant, mutant, chosen))[-1] if chosen else None
         kills[killer or ""] += 1
         say(f"killed by {killer}:" if killer else f"survived {len(chosen)} of {len(tests)} tests:", text)
     return True

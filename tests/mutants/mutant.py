@@ -10,7 +10,7 @@ __all__ = ["Edit", "Mutant", "Seeds", "scenario", "unit_test"]
 
 class Edit(NamedTuple):
     """
-    In `target` ("module:Class.method" or "module:function"), replace `old` by `new`.
+    A replacement of `old` with `new` in the source of `target` ("module:Class.method" or "module:function").
 
     `old` must occur exactly once.
     """
@@ -22,10 +22,10 @@ class Edit(NamedTuple):
 
 class Seeds(NamedTuple):
     """
-    Seeds of the simulator, until one fails.
+    A series of simulator seeds, which are tried until one fails.
 
-    `first` found the bug when it was written down. Any change of the code can change what happens in a seed, so later
-    seeds are tried too. `step` skips the seeds that never run the code: only some have etcd, or shards.
+    `first` is the seed that found the bug originally. Any code change can alter what a seed does, so later seeds are
+    tried too. `step` skips seeds that cannot reach the bug, since only some seeds use etcd or shards.
     """
 
     first: int
@@ -37,9 +37,9 @@ class Mutant(NamedTuple):
     One planted bug.
 
     Attributes:
-        bug: Its source, and its effect.
-        found_by: Seeds, or the id of a test for pytest.
-        edits: At least one of them calls `_mutant_hit()` where the bug takes effect.
+        bug: A description of the bug's effect, and a reference to where it is known from.
+        found_by: The simulator seeds or the pytest node id that must detect the bug.
+        edits: The source changes. At least one must call `_mutant_hit()` where the bug takes effect.
     """
 
     name: str
@@ -49,10 +49,10 @@ class Mutant(NamedTuple):
 
 
 def scenario(name: str) -> str:
-    """Return the id of a script in tests/simulation/scenarios/scripts."""
+    """Return the pytest node id for a script in tests/simulation/scenarios/scripts."""
     return f"tests/simulation/scenarios/test_scenarios.py::test_scenario[{name}]"
 
 
 def unit_test(path: str, name: str) -> str:
-    """Return the id of a test in tests/unit."""
+    """Return the pytest node id of a test in tests/unit."""
     return f"tests/unit/{path}::{name}"

@@ -1,7 +1,8 @@
-"""Put a bug, given as text, into code that is already imported.
+"""
+Inject a bug, given as source edits, into code that is already imported.
 
-`apply` changes the source of a function, compiles its module, and replaces the code of the existing function object. So
-tables of handlers, subclasses and earlier imports have the bug too. No module is executed again and no file changes.
+`apply` edits a function's source, compiles its module, and replaces the code of the existing function object, so that
+handler tables, subclasses and earlier imports all see the bug. No module is executed again, and no file is changed.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from tests.mutants.mutant import Edit, Mutant
 __all__ = ["Hits", "PatchError", "apply", "prepare", "switch_off_invariants"]
 
 HIT = "_mutant_hit"
-"""A bug's text calls this function where it takes effect. It counts the call and returns its argument."""
+"""The name of the function that edited code calls when the bug takes effect. See `Hits.hit`."""
 
 
 class PatchError(Exception):
-    """A bug does not fit the source: its old text must occur exactly once. Adapt the bug to the changed code."""
+    """A bug's edits cannot be applied, usually because the library has changed and the edits need updating."""
 
 
 class Hits:
-    """Counts how often the changed code ran."""
+    """A counter of how often the edited code has run."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -85,7 +86,7 @@ def _function(module: ModuleType, qualified_name: str) -> FunctionType:
         found = found.__func__
     found = inspect.unwrap(found)
     if not isinstance(found, FunctionType):
-        raise PatchError(f"{qualified_name} is no function")
+        raise PatchError(f"{qualified_name} is not a function")
     return found
 
 
@@ -127,7 +128,7 @@ def prepare(mutant: Mutant) -> list[tuple[FunctionType, CodeType]]:
 
 
 def apply(mutant: Mutant) -> Hits:
-    """Apply a bug until this process ends, and return its counter."""
+    """Apply a bug for the rest of this process's life, and return its hit counter."""
     hits = Hits()
     for function, code in prepare(mutant):
         function.__globals__[HIT] = hits.hit

@@ -1,4 +1,4 @@
-"""Planted bugs fit the present code. `make mutants` shows that they are found."""
+"""The planted bugs still apply to the current code. `make mutants` checks that the tests detect them."""
 
 from __future__ import annotations
 
@@ -13,15 +13,14 @@ from tests.mutants.patching import HIT, PatchError, prepare
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_every_bug_fits_the_present_code() -> None:
-    """Each old text occurs exactly once, and the changed function compiles."""
+def test_every_bug_applies_to_the_current_code_and_compiles() -> None:
     assert sum(map(len, AREAS.values())) == len(MUTANTS), "two bugs have the same name"
     for mutant in MUTANTS.values():
         prepare(mutant)
 
 
 def test_the_test_that_a_bug_names_exists() -> None:
-    """CI plants only a sample, so a renamed test would otherwise fail some later commit."""
+    """CI plants only a sample of the bugs, so a stale test name would otherwise break an unrelated, later commit."""
     for mutant in MUTANTS.values():
         if isinstance(mutant.found_by, str):
             path, _, test = mutant.found_by.partition("::")

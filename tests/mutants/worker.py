@@ -1,8 +1,9 @@
-"""Run one check in a process of its own, with or without a bug. The process keeps the bug, so it must end afterwards.
+"""
+Run one check, with or without a planted bug. A bug cannot be removed again, so each run needs its own process.
 
     python -m tests.mutants.worker NAME CHECK...
 
-An empty NAME plants nothing. CHECK is the id of a test, or seeds. The last line of the output is a `Finding` as JSON.
+An empty NAME plants no bug. CHECK is a pytest node id or a list of seeds. The last output line is a `Finding` as JSON.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ["Finding"]
 
 MEMORY_BYTES_MAX = 4 << 30
 CPU_SECONDS_MAX = 1200
-"""Far more than all seeds of a bug take. A bug can cause a loop in which virtual time stands still."""
+"""A generous limit that stops the worker if a bug causes an endless loop in which virtual time does not advance."""
 
 
 @dataclass
@@ -56,7 +57,7 @@ def _test(test: str) -> Finding:
     with contextlib.redirect_stdout(sys.stderr):
         code = pytest.main(["-x", "-q", "-p", "no:cacheprovider", "--tb=line", "--assert=plain", test])
     if code not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
-        raise SystemExit(f"pytest ended with {code!r}")
+        raise SystemExit(f"pytest exited with {code!r}")
     return Finding(test, test.rpartition("::")[2]) if code else Finding()
 
 

@@ -86,7 +86,7 @@ DJANGO_COORDLIB = {
     "The test passes, but closes the transaction's connection, so the commit raises TransactionAborted.": [
         "transaction_hooks.tests.TestConnectionOnCommit.test_hooks_cleared_on_reconnect"
     ],
-    "The test passes, but swallows an error. atomic() then rolls back silently, whereas coordlib raises TransactionAborted.": [
+    "The test swallows an error. atomic() then rolls back silently, whereas coordlib raises TransactionAborted.": [
         "basic.tests.SelectOnSaveTests.test_select_on_save",
         "basic.tests.SelectOnSaveTests.test_select_on_save_lying_update",
         "bulk_create.tests.BulkCreateTests.test_ignore_conflicts_ignore",

@@ -1,4 +1,4 @@
-"""The import arrows, and the purity of the pure parts, read from the source."""
+"""Architecture rules, checked on the source: which layers may import which, and which modules must be pure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MODULES = {
 # Each layer may import itself and the layers that its entry names.
 BASE = {"cbor", "errors", "escaping", "quotas", "sharding", "system"}
 BELOW_NODE = BASE | {"config", "machine", "operations", "storage", "wire"}
-ARROWS: dict[str, set[str]] = {
+ALLOWED_IMPORTS: dict[str, set[str]] = {
     "errors": set(),
     "escaping": set(),
     "system": {"errors"},
@@ -82,14 +82,14 @@ IMPURE_MODULES = {
 
 @cache
 def nodes(path: Path) -> list[ast.AST]:
-    """Without names and operators: they are most of the nodes, and no test asks for them."""
+    """Return the AST nodes of a file, except names and operators, which are numerous and which no test needs."""
     tree = ast.parse(path.read_text(encoding="utf-8"))
     return [node for node in ast.walk(tree) if node._fields and type(node) is not ast.Name]
 
 
 @pytest.fixture(scope="module", autouse=True)
-def forget_nodes() -> Iterator[None]:
-    """They would slow down the garbage collector for all later tests."""
+def clear_ast_cache() -> Iterator[None]:
+    """Drop the cached AST nodes afterwards, because they would slow down garbage collection in all later tests."""
     yield
     nodes.cache_clear()
 
@@ -100,12 +100,12 @@ def _layer(module: str) -> str:
 
 
 def _sources(folder: Path) -> list[Path]:
-    assert folder.exists(), f"{folder} was moved: change its name here"
+    assert folder.exists(), f"{folder} does not exist; update its path in this file"
     return [folder] if folder.is_file() else sorted(folder.rglob("*.py"))
 
 
 def _imports(path: Path) -> Iterator[str]:
-    """The modules that a file imports; for `from package import module` of ours, the module."""
+    """Yield the modules that a file imports. `from package import module` yields the submodule if it is ours."""
     for node in nodes(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -116,27 +116,22 @@ def _imports(path: Path) -> Iterator[str]:
                 yield submodule if submodule in MODULES else node.module
 
 
-def test_imports_follow_the_arrows() -> None:
-    """No layer imports one to its right; siblings such as raft and machine do not know each other."""
+def test_each_layer_imports_only_the_layers_that_it_is_allowed_to() -> None:
     wrong = []
     for path in _sources(PACKAGE):
         relative = path.relative_to(ROOT).with_suffix("")
         layer = relative.parts[1] if len(relative.parts) > 1 else "<top>"
         if layer in ("__init__", "__main__"):
             layer = "<top>" if layer == "__init__" else "cli"
-        allowed = ARROWS[layer] | {layer}
+        allowed = ALLOWED_IMPORTS[layer] | {layer}
         for module in _imports(path):
             if module.split(".")[0] == "coordlib" and _layer(module) not in allowed:
                 wrong.append(f"{relative}: imports {module}")
     assert wrong == []
 
 
-def test_no_module_or_folder_imports_itself_in_a_circle() -> None:
-    """
-    The modules and subfolders of each folder can be read in an order.
-
-    Type-only imports count: whoever reads one part of a circle has to read all of them.
-    """
+def test_there_are_no_import_cycles_between_modules_or_folders() -> None:
+    """Type-only imports count too, because a reader cannot understand one part of a cycle without the others."""
     graph: dict[str, set[str]] = {}
     for name, path in MODULES.items():
         for other in (MODULES.keys() & _imports(path)) - {name}:
@@ -145,19 +140,19 @@ def test_no_module_or_folder_imports_itself_in_a_circle() -> None:
             graph.setdefault(imported, set())
     while leaves := {name for name, imported in graph.items() if not imported}:
         graph = {name: imported - leaves for name, imported in graph.items() if name not in leaves}
-    assert graph == {}, "these import each other, or one that does"
+    assert graph == {}, "these modules are part of an import cycle, or depend on one"
 
 
 def _siblings(one: Path, other: Path) -> tuple[str, str]:
-    """In the innermost folder that has both files: the module or subfolder of each."""
+    """Return the two entries of the files' nearest common folder that are, or contain, `one` and `other`."""
     folder = next(parent for parent in one.parents if other.is_relative_to(parent))
     first, second = (folder.relative_to(ROOT) / path.relative_to(folder).parts[0] for path in (one, other))
     return str(first), str(second)
 
 
 @pytest.mark.parametrize("folder", PURE, ids=lambda p: str(p.relative_to(PACKAGE)))
-def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) -> None:
-    """They are given all of it, so that the simulator can run exactly them."""
+def test_pure_modules_use_no_clock_randomness_io_or_threads(folder: Path) -> None:
+    """These dependencies must be injected so that the simulator can run the production code unchanged."""
     wrong = []
     for path in _sources(folder):
         wrong += [f"{path.relative_to(ROOT)}: {m}" for m in _imports(path) if m.split(".")[0] in IMPURE_MODULES]
@@ -171,35 +166,39 @@ def test_the_pure_parts_touch_no_clock_randomness_io_or_threads(folder: Path) ->
     assert wrong == []
 
 
-def test_transports_import_only_the_contract() -> None:
-    """They are laid out as a third party's would be."""
+def test_transports_import_only_the_transport_interface() -> None:
+    """The bundled transports must not rely on anything that a third-party transport could not use."""
     allowed = {"coordlib.wire.transport", "coordlib.errors", "coordlib.system.fork", "coordlib.system"}
     for path in _sources(ROOT / "transports"):
         found = {m for m in _imports(path) if m.split(".")[0] == "coordlib"}
         assert found <= allowed, path
 
 
-def _find(is_found: Callable[[ast.AST], object], *exempt: str, word: str = "") -> list[str]:
-    """The places of such nodes in the library and the transports. Skips these parts, and files without `word`."""
+def _find(matches: Callable[[ast.AST], object], *exempt: str, word: str = "") -> list[str]:
+    """
+    Return "path:line" for each matching AST node in the library and the transports.
+
+    Files under the `exempt` paths and files that do not contain `word` are skipped.
+    """
     return [
         f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
         for path in [*_sources(PACKAGE), *_sources(ROOT / "transports")]
         if not any(path.is_relative_to(PACKAGE / part) for part in exempt)
         if word in path.read_text(encoding="utf-8")
         for node in nodes(path)
-        if is_found(node)
+        if matches(node)
     ]
 
 
 def _dotted(node: ast.AST) -> str:
-    """A name with its dots. Much faster than `ast.unparse`."""
+    """Return the dotted name of a node, such as `os.getpid`. This is much faster than `ast.unparse`."""
     if isinstance(node, ast.Attribute):
         return f"{_dotted(node.value)}.{node.attr}"
     return getattr(node, "id", "")
 
 
 def test_only_one_module_handles_forks() -> None:
-    """No other has a hook of the interpreter, calls another object's hook, or keeps or compares its process id."""
+    """Only system/fork.py may register fork hooks, call another object's hook, or store or compare the process id."""
 
     def handles_forks(node: ast.AST) -> bool:
         if isinstance(node, ast.Attribute):
@@ -212,8 +211,7 @@ def test_only_one_module_handles_forks() -> None:
     assert _find(handles_forks, "system/fork.py") == []
 
 
-def test_only_one_module_depends_on_the_system() -> None:
-    """No other asks for the platform, looks whether a system call exists, or uses what only some systems have."""
+def test_platform_specific_code_is_confined_to_the_system_package() -> None:
     pattern = re.compile(
         r"(import|from) (fcntl|resource|platform|pwd|grp|termios|msvcrt)\b.*|from sys import .*platform.*"
         r"|sys\.platform|os\.(name|uname|fsync|fdatasync|posix_\w+|eventfd|getuid)|time\.(clock_gettime|CLOCK_)\w*"
@@ -237,7 +235,7 @@ def test_only_one_module_depends_on_the_system() -> None:
 
 
 def test_requests_about_outcomes_go_to_all_shards() -> None:
-    """One shard alone may say "aborted" of a transaction that another one has committed. See `txn.outcomes`."""
+    """A single shard may report "aborted" for a transaction that another shard has committed. See `txn.outcomes`."""
     encodes = re.compile(r"Transactions\.(state|resolve|clock|forget|heuristic|listing)\.encode")
 
     def forgets_shards(node: ast.AST) -> bool:
@@ -249,7 +247,7 @@ def test_requests_about_outcomes_go_to_all_shards() -> None:
 
 
 def test_kinds_of_state_do_not_import_each_other() -> None:
-    """Nobody but `machine.machine` imports them: what they know of each other comes from their `Context`."""
+    """Only `machine.machine` may import locks, maps and the other kinds of state. They interact through `Context`."""
     kinds = {kind.__module__ for kind in KINDS}
     for path in _sources(PACKAGE / "machine"):
         if path.stem != "machine":
@@ -266,8 +264,8 @@ def test_no_two_public_classes_share_a_name() -> None:
     assert {name: paths for name, paths in places.items() if len(paths) > 1} == {}
 
 
-def test_every_folder_fits_into_the_head() -> None:
-    """At most 15 modules. Two folders are lists: of the kinds of state, and of the commands."""
+def test_no_folder_has_more_than_15_modules() -> None:
+    """`machine` and `cli` are exempt, because they are flat lists of the kinds of state and of the commands."""
     counts = Counter(path.parent for path in _sources(PACKAGE) if not path.stem.startswith("__"))
     large = {str(folder.relative_to(PACKAGE)) for folder, count in counts.items() if count > 15}
     assert large <= {"machine", "cli"}

@@ -1,4 +1,4 @@
-"""The benchmark runs, and the pages show the recorded figures. No figure is checked, as it depends on the machine."""
+"""The benchmarks run, and the docs show the recorded figures. Speed is not asserted, as it depends on the machine."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_a_quick_run_prints_its_rows_and_leaves_only_its_results(tmp_path: Path)
 
 @pytest.mark.slow
 def test_the_operations_work_in_etcd() -> None:
-    """With one server: among three, a pause of the machine would cause an election, which fails a call."""
+    """The test uses a single etcd server. With three, a stall of the host could cause an election and fail a call."""
     with servers(count=1) as etcd, Stage() as stage:
         address = etcd.servers[0].address
         connect = partial(Etcd, address)
@@ -107,7 +107,7 @@ def test_the_operations_work_in_etcd() -> None:
         )
         client.call(loads.put_times, 1)
         assert watcher.call(loads.Watcher.delays, 1)
-        watcher.kill()  # the next values are no times
+        watcher.kill()  # the values written from here on are not timestamps
         for operation in ("put", "get", "mint", "lock"):
             assert client.call(loads.in_threads, operation, 1, 0)
         (other,) = stage.workers(connect)

@@ -1,4 +1,4 @@
-"""The demo with real processes: the books balance, and nothing is left behind."""
+"""Run the demo with real processes, and check that its accounts balance and that it leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_books_balance_after_all_scenes(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> None:
-    """After SIGKILL the programs end because their input ends, and the members with them."""
+    """When the demo is killed, its child processes exit because their stdin closes, and their members exit too."""
     with started(tmp_path) as demo:
         assert demo.stdout is not None
         assert any("is the leader" in line for line in demo.stdout)

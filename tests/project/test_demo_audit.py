@@ -1,4 +1,4 @@
-"""The audit of the demo reports each kind of violation, under the right claim."""
+"""The demo's audit detects each kind of violation and attributes it to the right guarantee."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def failed_claims(receipts: list[Receipt] = RECEIPTS, billing: list[Entry] = BIL
     return [claim.partition(":")[0] for claim, violations in findings.items() if violations]
 
 
-def test_an_order_with_an_unknown_outcome_may_exist_or_not() -> None:
+def test_an_order_with_an_unknown_outcome_may_or_may_not_exist() -> None:
     assert failed_claims() == []
 
 

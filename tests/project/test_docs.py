@@ -1,7 +1,7 @@
 """
-Every Python block of every page runs. docs/internals/contributing.md tells authors how.
+Run every Python block in the documentation. See docs/internals/contributing.md for how to write such blocks.
 
-The blocks of a page run in order, as one module, in an empty directory. A traceback shows the lines of the page.
+The blocks of a page run in order, as one module, in an empty directory. Tracebacks show the page's line numbers.
 """
 
 from __future__ import annotations
@@ -30,11 +30,8 @@ from coordlib import databases
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
-from tests.integration.conftest import mariadb_server, postgresql_server
 from tests.support.clusters import SECRET
 from tests.support.etcd import servers
-
-__all__ = ["mariadb_server", "postgresql_server"]  # fixtures for the pages
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
@@ -51,7 +48,11 @@ STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|Postg
 
 @pytest.fixture
 def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """An empty PostgreSQL database. The page's resources accept test servers, and are closed at the end."""
+    """
+    Yield the DSN of an empty PostgreSQL database.
+
+    Resources that the page creates are patched to accept non-durable test servers, and are closed after the test.
+    """
     name = f"page_{os.urandom(4).hex()}"
     with psycopg.connect(postgresql_server.dsn(), autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")
@@ -67,7 +68,7 @@ def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatc
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """An empty working directory, and the variables of a cluster with one member."""
+    """Change to an empty working directory, and set the environment variables for a single-member cluster."""
     for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
         monkeypatch.delenv(name)
     members = f"a=tcp://127.0.0.1:{free_port()}"
@@ -108,16 +109,16 @@ def etcd_client() -> Iterator[Any]:
             yield client
 
 
-def _close_handles_with(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page, like an application, need not close its handles."""
+def _close_clusters_with(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `stack` close every cluster object that a page creates, so that examples need not close them."""
     construct = ClusterNode.__init__
 
-    def construct_and_note(node: ClusterNode, *arguments: Any, **options: Any) -> None:
+    def construct_and_register(node: ClusterNode, *arguments: Any, **options: Any) -> None:
         construct(node, *arguments, **options)
-        if node.name:  # handles of a simulation have none, and end with it
+        if node.name:  # simulated cluster objects have no name, and the simulation closes them
             stack.callback(node.close, None)
 
-    monkeypatch.setattr(ClusterNode, "__init__", construct_and_note)
+    monkeypatch.setattr(ClusterNode, "__init__", construct_and_register)
 
 
 def _import_as(path: Path, source: str) -> None:
@@ -127,13 +128,13 @@ def _import_as(path: Path, source: str) -> None:
     importlib.import_module(".".join(path.with_suffix("").parts))
 
 
-def test_one_page_shows_the_shop_as_it_is() -> None:
+def test_the_web_services_guide_matches_the_source_of_the_shop_example() -> None:
     assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/guide/web-services.md"])) == set()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["Redis", "etcd"])
-def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRequest) -> None:
+def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, request: pytest.FixtureRequest) -> None:
     blocks = BLOCK.findall(PAGES[ROOT / "docs/start/migrating.md"])
     (source,) = (block for block in blocks if block.startswith(f"# With {system}"))
     exec(source, {system.lower(): request.getfixturevalue(f"{system.lower()}_client")})
@@ -149,7 +150,7 @@ def test_the_code_for_another_system_runs(system: str, request: pytest.FixtureRe
     ],
 )
 @pytest.mark.usefixtures("long_commit_timeouts")
-def test_the_page_runs(
+def test_the_code_blocks_of_a_page_run(
     page: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def printed() -> list[str]:
@@ -158,7 +159,7 @@ def test_the_page_runs(
     module = ModuleType("page")
     monkeypatch.setitem(sys.modules, "page", module)  # dataclasses look up the types of their fields there
     with asyncio.Runner() as runner, ExitStack() as stack:
-        _close_handles_with(stack, monkeypatch)
+        _close_clusters_with(stack, monkeypatch)
         vars(module).update(
             coordlib=coordlib,
             cluster=stack.enter_context(coordlib.local()),
@@ -168,7 +169,7 @@ def test_the_page_runs(
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
             if source in SHOP or OTHER_SYSTEM.match(source):
-                continue  # it has its own tests
+                continue  # these blocks have their own tests
             if named := FILE_NAME.match(source):
                 _import_as(Path(named[1]), source)
                 continue

@@ -11,12 +11,8 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from tests.integration.cli.conftest import solo
-from tests.integration.conftest import postgresql_server
 from tests.support.command_line import Members
 from tests.support.programs import until
-
-__all__ = ["postgresql_server", "solo"]  # fixtures
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"
@@ -50,8 +46,8 @@ def test_quickstart_needs_no_configuration() -> None:
     assert "eur = 1.09" in run("quickstart.py")
 
 
-def test_order_over_two_services_is_atomic() -> None:
-    """One order succeeds, the second service refuses one, and the block of one raises. No reservation remains."""
+def test_an_order_across_two_services_is_atomic() -> None:
+    """The first order succeeds, a service refuses the second, and the third raises inside its transaction."""
     assert run("transfer.py").splitlines() == [
         "before: 5 pieces, 100 of money, 0 orders, 0 reserved",
         "after o-1: 3 pieces, 60 of money, 1 orders, 0 reserved",
@@ -62,24 +58,23 @@ def test_order_over_two_services_is_atomic() -> None:
     ]
 
 
-def by_time(program: str) -> list[str]:
-    """The parts of an output. Each has a title, and lines for the members."""
+def output_sections(program: str) -> list[str]:
+    """Run an example, and return the indented lines under each heading of its output."""
     return re.findall(r"^\w.*\n((?:  .*\n)+)", run(program), flags=re.M)
 
 
 @pytest.mark.slow
-def test_feature_flags_are_served_in_a_cut_off_data_centre() -> None:
-    """The third member answers with its old flags, and with the new ones when it is back."""
-    connected, cut_off, back = by_time("feature_flags.py")
+def test_an_isolated_data_centre_serves_its_old_feature_flags_until_it_reconnects() -> None:
+    connected, cut_off, back = output_sections("feature_flags.py")
     assert connected.count("on for 10 %") == 3
     assert (cut_off.count("on for 50 %"), cut_off.count("n3: on for 10 %, 6")) == (2, 1)
     assert back.count("on for 50 %") == 3
 
 
 @pytest.mark.slow
-def test_presence_merges_what_both_sides_of_a_cut_have_written() -> None:
-    """Users of the other side go offline meanwhile. But they stay in the room that they have entered."""
-    _, cut, back = by_time("presence.py")
+def test_presence_merges_the_writes_from_both_sides_of_a_partition() -> None:
+    """During the partition, users on the other side appear offline but remain in the rooms that they had entered."""
+    _, cut, back = output_sections("presence.py")
     assert "n1: online: ada, alan; in the lobby: ada, alan, grace\n" in cut
     assert "n2: online: grace, linus; in the lobby: ada, grace, linus\n" in cut
     assert back.count("online: ada, alan, grace, linus; in the lobby: ada, alan, grace, linus\n") == 2
@@ -102,8 +97,8 @@ def test_asyncio_service_loses_no_update() -> None:
 
 
 @pytest.mark.slow
-def test_faults_break_only_the_shop_without_tokens() -> None:
-    """The test runs as in a project that has coordlib installed: pytest finds the plugin by its entry point."""
+def test_simulated_faults_break_only_the_shop_without_fencing_tokens() -> None:
+    """The example runs as it would in a user's project, where pytest finds our plugin through its entry point."""
     done = subprocess.run(
         [
             *(sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider"),
@@ -121,7 +116,7 @@ def test_faults_break_only_the_shop_without_tokens() -> None:
 
 
 def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:
-    """Three forked workers together count to fifteen."""
+    """Each of the three workers increments a shared counter five times."""
     out = run("client_worker.py", **solo.environment)
     assert "3 of 3 workers" in out
     assert solo.clusters["solo"].map("served")["count"] == 15
@@ -129,21 +124,20 @@ def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:
 
 @pytest.mark.slow
 def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
-    """Eight forked processes mint ids, and two of them are killed."""
+    """The example mints ids in eight forked processes and kills two of them."""
     out = run("worker_pool.py", **solo.environment)
     assert "8 processes" in out
     assert "160000 ids, 0 of them minted twice" in out
 
 
 @pytest.mark.slow
-def test_a_table_follows_the_accounts_in_spite_of_kill_9(solo: Members) -> None:
-    """Five workers are killed, one after the other."""
+def test_the_accounts_table_stays_correct_when_its_workers_are_killed(solo: Members) -> None:
     out = run("accounts.py", **solo.environment)
     assert "the table is right" in out
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("postgresql_server")  # it decides what happens without PostgreSQL
+@pytest.mark.usefixtures("postgresql_server")  # skips or fails the test if PostgreSQL is missing
 def test_the_shop_passes_its_own_tests() -> None:
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
     done = subprocess.run(
@@ -154,7 +148,7 @@ def test_the_shop_passes_its_own_tests() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("postgresql_server")
-def test_one_command_starts_the_shop_and_a_signal_ends_it() -> None:
+def test_one_command_starts_the_shop_and_sigterm_stops_it() -> None:
     command = [sys.executable, "-m", "examples.shop"]
     with subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE, text=True) as shop:
         assert shop.stdout is not None
@@ -174,7 +168,7 @@ def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str)
 
 @pytest.mark.slow
 def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
-    """The processes that request it exit before a worker starts, which would have released a lock."""
+    """The processes that queue the task exit before a worker starts, so a lock would be released too early."""
     (tmp_path / "queue").mkdir()
     folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path / "queue"))
     (tmp_path / "queue_settings.py").write_text(

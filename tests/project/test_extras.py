@@ -1,4 +1,4 @@
-"""Each extra works without the others: a program that can import only its packages uses it."""
+"""Each optional extra works on its own, in a process that can import only the packages which that extra installs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ USES = {
 }
 PROGRAM = """
 import sys
-sys.modules.update(dict.fromkeys(sys.argv[1:]))  # their import fails
+sys.modules.update(dict.fromkeys(sys.argv[1:]))  # makes importing these modules fail
 import coordlib
 from coordlib import databases
 from coordlib.wire.keys import generate_secret
@@ -51,7 +51,7 @@ cluster = coordlib.local()
 
 
 def installed_with(requirements: Iterable[str], extras: Iterable[str] = ()) -> set[str]:
-    """The distributions that pip installs for the requirements of a package with these extras."""
+    """Return the names of all distributions that pip would install for `requirements` when `extras` are selected."""
     names = set()
     for wanted in map(Requirement, requirements):
         if not wanted.marker or any(wanted.marker.evaluate({"extra": extra}) for extra in ("", *extras)):
@@ -62,18 +62,18 @@ def installed_with(requirements: Iterable[str], extras: Iterable[str] = ()) -> s
 
 @pytest.fixture(scope="module")
 def distributions() -> dict[str, set[str]]:
-    """By the name of their top-level module."""
+    """Map each top-level module name to the installed distributions that provide it."""
     found = metadata.packages_distributions().items()
     return {module: set(map(canonicalize_name, names)) for module, names in found}
 
 
-def test_each_extra_for_users_is_tried() -> None:
+def test_every_user_facing_extra_is_tested() -> None:
     assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs", "release"}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("extras", USES)
-def test_an_extra_needs_no_other(extras: str, distributions: dict[str, set[str]]) -> None:
+def test_an_extra_works_without_the_other_extras(extras: str, distributions: dict[str, set[str]]) -> None:
     wanted = [*PROJECT["dependencies"], *(line for extra in extras.split(",") for line in EXTRAS[extra])]
     allowed = {"coordlib", *installed_with(wanted)}
     hidden = [module for module, names in distributions.items() if not names & allowed]

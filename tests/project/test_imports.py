@@ -64,6 +64,6 @@ with coordlib.local() as cluster:
 
 
 def test_the_first_use_of_a_feature_imports_nothing(tmp_path: Path) -> None:
-    """A child that is forked during the import of another thread would hang as soon as it needs the module."""
+    """If a process forks while another thread is importing a module, the child hangs when it imports that module."""
     command = [sys.executable, "-c", FIRST_USES, str(tmp_path / "backup")]
     assert subprocess.check_output(command, text=True, timeout=60).split() == []

@@ -14,7 +14,7 @@ import pytest
 
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
-from tests.support.databases import running
+from tests.support.database_servers import running
 from tests.support.programs import until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -22,8 +22,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 PYTHON_BLOCKS = re.findall(r"^```python\n(.*?)^```", README, flags=re.M | re.S)
 
 
-def test_the_first_example_runs(tmp_path: Path) -> None:
-    """In an empty directory and its own process, without any configuration."""
+def test_the_first_example_runs_without_configuration_and_leaves_no_files(tmp_path: Path) -> None:
     result = subprocess.run(
         [sys.executable, "-c", PYTHON_BLOCKS[0]],
         cwd=tmp_path,

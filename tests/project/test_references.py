@@ -1,4 +1,4 @@
-"""The pages name only files, tests, targets of make and commands that exist. Each promise names a test."""
+"""The docs mention only files, tests, make targets and commands that exist, and each guarantee cites a test."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ PAGES = {
 }
 
 
-def test_every_target_that_a_page_names_exists() -> None:
-    """`make X` in a page names a target of the Makefile."""
+def test_every_make_target_in_the_docs_exists() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     targets = set(re.findall(r"^([a-z0-9-]+):", makefile, re.MULTILINE))
     for name, text in PAGES.items():
@@ -28,15 +27,14 @@ def test_every_target_that_a_page_names_exists() -> None:
         assert named <= targets, name
 
 
-def test_every_file_that_a_page_names_exists() -> None:
-    """For example tests/unit/node/network/test_links.py, docs/operate/incidents.md or coordlib/testing."""
+def test_every_file_path_in_the_docs_exists() -> None:
     for name, text in PAGES.items():
         for path in re.findall(r"(?<![\w/.])(?:tests|docs|coordlib|benchmarks|examples)/[\w./-]*\w", text):
             found = ROOT / path
             assert found.exists() or found.with_suffix(".py").exists(), f"{name} names {path}"
 
 
-def test_every_command_in_a_block_is_accepted() -> None:
+def test_every_command_in_a_shell_block_parses() -> None:
     for text in PAGES.values():
         for block in re.findall(r"^```(?:sh|console)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
             for arguments in re.findall(r"(?:^[$ ]*|\$\(|python -m )coordlib ([^\n|>)]*)", block, re.MULTILINE):
@@ -44,8 +42,8 @@ def test_every_command_in_a_block_is_accepted() -> None:
                     _parse(shlex.split(arguments, comments=True))
 
 
-def test_every_command_in_a_sentence_exists_with_its_options(capsys: pytest.CaptureFixture[str]) -> None:
-    """A sentence may leave out arguments, as in `coordlib move --to`."""
+def test_every_command_and_option_mentioned_in_prose_exists(capsys: pytest.CaptureFixture[str]) -> None:
+    """Commands in prose may omit arguments, as in `coordlib move --to`, so they are checked against `--help`."""
     parser = _parser()
     for name, text in PAGES.items():
         for words, rest in set(re.findall(r"`coordlib((?: [a-z][a-z-]*)+)([^`]*)`", text)):
@@ -55,8 +53,8 @@ def test_every_command_in_a_sentence_exists_with_its_options(capsys: pytest.Capt
             assert set(re.findall(r"--[a-z-]+", rest)) <= set(known), f"{name}: coordlib{words}{rest}"
 
 
-def test_every_promise_names_tests_that_exist() -> None:
-    """Each item of the guarantees names a function, as in tests/test_x.py::test_y, or the script of a scenario."""
+def test_every_guarantee_cites_tests_that_exist() -> None:
+    """A guarantee may cite either a test function, as in tests/test_x.py::test_y, or a simulator scenario script."""
     in_readme = PAGES["README.md"].partition("\n## Guarantees\n")[2]
     for text in (PAGES["docs/start/guarantees.md"], in_readme):
         promises = re.findall(r"^(?:\*|\d+\.) .*(?:\n +.*)*", text, re.MULTILINE)
@@ -64,7 +62,7 @@ def test_every_promise_names_tests_that_exist() -> None:
         for promise in promises:
             functions = re.findall(r"(tests/[\w/]+\.py)(?:::|#)(\w+)", promise)
             scripts = re.findall(r"tests/simulation/scenarios/scripts/[\w-]+\.txt", promise)
-            assert functions or scripts, f"no test attacks this: {promise}"
+            assert functions or scripts, f"this guarantee cites no test: {promise}"
             for path, function in functions:
                 source = (ROOT / path).read_text(encoding="utf-8")
                 assert f"def {function}(" in source, f"{path} has no {function}: {promise}"

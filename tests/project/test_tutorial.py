@@ -16,7 +16,7 @@ from coordlib.testing.ports import free_port
 
 PAGE = (Path(__file__).parents[2] / "docs/start/tutorial.md").read_text("utf-8")
 
-# The reader watches sales.log. This function waits for a new sale of each named shop.
+# The tutorial's reader watches sales.log. Here, `watch` waits until each named shop has logged a new sale.
 WATCH = """
 sales() { grep -cs "customer of $1" sales.log || true; }
 watch() { for shop; do before=$(sales $shop); until (($(sales $shop) + 0 > before + 0)); do sleep 0.1; done; done; }

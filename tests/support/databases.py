@@ -18,7 +18,7 @@ import coordlib
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 from coordlib.databases.postgresql.resource import AsyncPostgreSQLBranch, PostgreSQL
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
 from coordlib.txn.branches import Resource, ResourceBusy
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
 from tests.support.programs import pause, until
@@ -255,21 +255,6 @@ class Maria(Database[MariaDB]):
 
 
 Either = Postgres | Maria
-
-ServerT = TypeVar("ServerT", bound=DatabaseServer)
-IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
-
-
-@contextlib.contextmanager
-def running(make_server: Callable[[], ServerT]) -> Iterator[ServerT]:
-    try:
-        server = make_server()
-    except ServerMissing as exc:
-        if IS_REQUIRED:
-            pytest.fail(f"REQUIRE_DATABASES=1, but {exc}")
-        pytest.skip(str(exc))
-    with server:
-        yield server
 
 
 class Clock:

@@ -1,16 +1,11 @@
-"""Members of real clusters in the test's process."""
+"""Fixtures for running the `coordlib` command against real members in the test process."""
 
 from __future__ import annotations
-
-import os
-from collections.abc import Iterator
-from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from coordlib import Cluster
-from tests.support.command_line import CommandLine, Members, start_members
+from tests.support.command_line import CommandLine, Members
 
 
 @pytest.fixture
@@ -20,28 +15,11 @@ def cli(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> 
 
 @pytest.fixture
 def cluster(solo: Members, cli: CommandLine) -> Cluster:
-    """The only member of a cluster that commands find."""
+    """Point the command line at a single-member cluster, and return that member's cluster object."""
     cli.use(solo)
     return solo.clusters["solo"]
 
 
-@pytest.fixture
-def three(tmp_path: Path) -> Iterator[Members]:
-    """Three running members with a leader."""
-    members = start_members(["a", "b", "c"], tmp_path)
-    yield members
-    members.discard()
-
-
-@pytest.fixture
-def solo(tmp_path: Path) -> Iterator[Members]:
-    """A cluster of one."""
-    with closing(start_members(["solo"], tmp_path)) as members:
-        yield members
-
-
 @pytest.fixture(autouse=True)
-def _no_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the settings of the person who runs the tests."""
-    for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
-        monkeypatch.delenv(name)
+def _always_clean_environment(clean_environment: None) -> None:
+    """Apply `clean_environment` to every test in this folder."""

@@ -20,7 +20,9 @@ from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
 
 
-def test_a_client_key_runs_an_application_but_not_the_cluster(three: Members, cli: CommandLine, tmp_path: Path) -> None:
+def test_a_client_key_allows_application_calls_but_not_administration(
+    three: Members, cli: CommandLine, tmp_path: Path
+) -> None:
     cli.use(three)
     with coordlib.connect(secret=cli("keys client orders")) as client:
         with client.lock("x"), client.transaction():
@@ -54,7 +56,7 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
         assert list(reader.metrics().collect())
         view = reader._node.driver.view
         first_promise_ms = view.valid_until_ms
-        until(lambda: view.valid_until_ms > first_promise_ms)  # its keep-alives are answered
+        until(lambda: view.valid_until_ms > first_promise_ms)  # the reader's keep-alives are being answered
         assert reader.map("m")["k"] == reader.map("m", consistency="sequential")["k"] == 1
         assert len(list(reader.stream("s").read())) == 1
         with reader.transaction():
@@ -94,7 +96,7 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
     assert "refused a client: the read-only key 'dashboard'" in caplog.text
 
 
-def test_a_read_only_client_does_not_pass_eventual_maps_on_to_its_next_member(
+def test_a_read_only_client_does_not_upload_eventual_maps_when_it_switches_members(
     three: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
 ) -> None:
     cli.use(three)

@@ -1,4 +1,4 @@
-"""Smaller commands (keys, doctor), help texts, and errors without tracebacks."""
+"""`coordlib doctor`, `coordlib keys new`, the help text and argument errors."""
 
 from __future__ import annotations
 
@@ -45,8 +45,7 @@ def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.C
         assert f"usage: coordlib {command}" in capsys.readouterr().out
 
 
-def test_doctor_finds_no_problem_on_a_good_machine(tmp_path: Path, cli: CommandLine) -> None:
-    """It measures the disk, warns of an even number of members, and leaves nothing behind."""
+def test_doctor_passes_on_a_healthy_machine_and_leaves_no_files(tmp_path: Path, cli: CommandLine) -> None:
     cli.use(Members(["a", "b"], tmp_path / "not" / "yet"), "a")
     out = cli("doctor")
     for words in ("has CURVE", "address is free", "fdatasync takes", "2 members tolerate no more"):
@@ -55,10 +54,9 @@ def test_doctor_finds_no_problem_on_a_good_machine(tmp_path: Path, cli: CommandL
     assert list(tmp_path.iterdir()) == []
 
 
-def test_doctor_reports_problems(
+def test_doctor_reports_a_busy_port_an_unwritable_directory_and_invalid_settings(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cli: CommandLine, solo: Members
 ) -> None:
-    """A port in use, a directory that cannot be written, and invalid settings."""
     monkeypatch.setattr("coordlib.cli.doctor.tempfile.TemporaryFile", _refuse)
     cli.use(solo)
     cli.set(node="a", members=f"a={solo.endpoints['solo']},b={free_endpoint()}", data_dir=tmp_path)
@@ -70,7 +68,7 @@ def test_doctor_reports_problems(
 
 
 def test_doctor_examines_a_running_member(cli: CommandLine, solo: Members) -> None:
-    """Its port is not "taken". A wrong secret and the directory of another cluster are failures."""
+    """A member's own port must not be reported as in use, but the settings of a different cluster must fail."""
     cli.use(solo, "solo")
     assert "ok   cluster: solo leads term 1" in cli("doctor")
     cli.set(cluster="other")
@@ -79,9 +77,7 @@ def test_doctor_examines_a_running_member(cli: CommandLine, solo: Members) -> No
         assert words in out
 
 
-def test_doctor_lets_the_members_check_their_events(
-    cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path
-) -> None:
+def test_doctor_detects_damaged_events(cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path) -> None:
     cluster.stream("prices").append(("Set", {"tea": "costs 100"}))
     assert "ok   events of solo: all are intact" in cli("doctor --events")
     (path,) = tmp_path.rglob("*.events")
@@ -127,7 +123,7 @@ def test_doctor_fails_for_every_problem_that_the_status_lists(
 
 
 @pytest.mark.slow
-def test_a_host_name_on_loopback_is_diagnosed_by_doctor_and_at_the_start(
+def test_a_host_name_on_loopback_is_diagnosed_by_doctor_and_at_startup(
     cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     look_up = socket.getaddrinfo

@@ -16,7 +16,7 @@ def interrupt(*_: object) -> None:
     raise KeyboardInterrupt
 
 
-def test_map_and_the_application_see_the_same_values(cluster: Cluster, cli: CommandLine) -> None:
+def test_the_map_command_and_the_application_see_the_same_values(cluster: Cluster, cli: CommandLine) -> None:
     rates = cluster.map("rates")
     cli("map put rates eur 1.09")
     cli("map put rates 7 1.09 --text --key-type int")
@@ -56,7 +56,7 @@ def test_stream_appends_reads_and_follows(cluster: Cluster, cli: CommandLine, mo
     assert json.loads(lines[0]) == {"stream": "order-1", **events[0]}
 
 
-def test_watch_fits_the_screen_and_takes_names_as_text(
+def test_watch_fits_the_screen_and_does_not_interpret_markup_in_names(
     cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.stream("order-1").append([("Paid", {})] * 30)

@@ -25,8 +25,7 @@ def test_every_layout_can_be_named(cli: CommandLine) -> None:
         main(["ids", "inspect", "1", "--layout", "nobody's"])
 
 
-def test_minting_with_a_worker_needs_no_cluster(cli: CommandLine) -> None:
-    """In every form, the texts sort like the numbers and can be read again."""
+def test_ids_minted_with_an_explicit_worker_are_unique_sorted_and_parseable_in_every_form(cli: CommandLine) -> None:
     for form in ("decimal", "base32", "base62", "hex"):
         minted = cli(f"ids mint -n 2500 --worker 7 --form {form}").splitlines()
         assert len(set(minted)) == 2500
@@ -53,12 +52,13 @@ def test_minting_with_a_worker_needs_no_cluster(cli: CommandLine) -> None:
     ],
 )
 def test_wrong_arguments_are_explained(arguments: str, word: str, cli: CommandLine) -> None:
-    """Standard output stays empty, so that nothing is mistaken for an id."""
+    """Errors must not go to standard output, where a script could mistake them for ids."""
     assert word in cli.refusal(f"ids {arguments}")
 
 
-def test_minting_from_the_cluster_uses_a_worker_and_returns_it(cluster: Cluster, cli: CommandLine) -> None:
-    """The layout is that of the generator. Later the cluster knows who minted the ids."""
+def test_minting_from_the_cluster_uses_the_generators_layout_and_records_the_minter(
+    cluster: Cluster, cli: CommandLine
+) -> None:
     application = cluster.ids("orders", layout=JS53)
     first = application.mint()
     minted = [int(line) for line in cli("ids mint -n 1000 --name orders").splitlines()]
@@ -79,8 +79,8 @@ def test_the_layout_of_a_generator_is_found_by_its_name(cluster: Cluster, cli: C
     assert DEFAULT.decompose(number)[2] == 0
 
 
-def test_after_a_skip_all_windows_are_new(cluster: Cluster, cli: CommandLine) -> None:
-    """Running applications continue with a new lease. A repeated skip of the same time does nothing."""
+def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: CommandLine) -> None:
+    """Running applications continue with a new lease, and skipping to a time in the past is harmless."""
     ids = cluster.ids()
     before = ids.mint()
     assert "skipped all windows before" in cli("ids skip --original-is-stopped")
@@ -100,7 +100,7 @@ def test_after_a_skip_all_windows_are_new(cluster: Cluster, cli: CommandLine) ->
 
 
 def test_skip_accepts_the_time_that_inspect_shows(cluster: Cluster, cli: CommandLine) -> None:
-    """The ids of the original may be ahead of the clocks. Its windows reach even further, and are skipped as well."""
+    """The original cluster's ids may be ahead of the clock, and its windows further still. Both must be skipped."""
     ahead_ms = 3_600_000 + time.time_ns() // 1_000_000 - DEFAULT.epoch
     shown = cli(f"ids inspect {DEFAULT.compose(ahead_ms, 0, 0)}").split()[1].rstrip(",")
     cli(f"ids skip --original-is-stopped --not-before {shown}")

@@ -1,4 +1,4 @@
-"""`coordlib keys rotate` takes no step that locks a process out. tests/faults/test_pods.py rotates under load."""
+"""`coordlib keys rotate` refuses any step that would lock a process out. See also tests/faults/test_pods.py."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_each_step_waits_for_all_members_and_clients(solo: Members, tmp_path: Pa
     assert (comment, old, file.stat().st_mode & 0o777) == ("#shop", solo.secret, 0o640)
     assert "member 'solo' has other secrets" in keys("rotate --finish", 1)
 
-    with coordlib.connect(secret=[new, old], name="early") as early:  # it falls back to the old secret for now
+    with coordlib.connect(secret=[new, old], name="early") as early:  # falls back to the old secret for now
         restart(new, old)
         early.counter("hits").add()
         assert "a newer secret than you" in keys("rotate", 1, stale)

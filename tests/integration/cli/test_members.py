@@ -1,4 +1,4 @@
-"""`coordlib members`, and the same from Python, on real members."""
+"""Membership changes on real members, through `coordlib members` and through the Python API."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from tests.support.programs import until
 
 
 @pytest.mark.slow
-def test_an_operator_changes_the_members(three: Members, cli: CommandLine) -> None:
-    """Replace a lost disk, add a learner, promote it, and remove a running member."""
+def test_an_operator_can_replace_add_promote_and_remove_members(three: Members, cli: CommandLine) -> None:
     cli.use(three)
 
     def members(line: str, code: int = 0) -> dict[str, str]:
@@ -42,12 +41,12 @@ def test_an_operator_changes_the_members(three: Members, cli: CommandLine) -> No
     assert three.clusters["a"].map("m")["k"] == 1  # through the other members
     assert members("remove b") == dict.fromkeys("cd", "voter")
     assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
-    cli("status --timeout 15")  # although the settings name a and b
+    cli("status --timeout 15")  # succeeds although the settings still list a and b
     assert "NAME=ENDPOINT" in cli.refusal("members add e")
 
 
-def test_tasks_change_the_members(solo: Members) -> None:
-    """An endpoint that the transport cannot use stops no member."""
+def test_the_async_api_changes_the_members(solo: Members) -> None:
+    """The first endpoint has a scheme that the transport cannot use, which must not crash the existing member."""
 
     async def change() -> list[coordlib.types.MemberInfo]:
         endpoint = solo.endpoints["solo"]

@@ -45,14 +45,16 @@ def check(cluster: coordlib.Cluster) -> None:
         cluster.stream("other").append(("Placed", {}))
 
 
-def numbers(cluster: coordlib.Cluster) -> tuple[int, ...]:
-    """A new token, id and revision."""
+def issue_numbers(cluster: coordlib.Cluster) -> tuple[int, ...]:
+    """Return a newly issued fencing token, id and revision."""
     with cluster.lock("x") as grant:
         return grant.token, cluster.ids().mint(), cluster.map("later").put("key", 1)
 
 
-def test_a_restore_has_all_data_and_repeats_no_number(solo: Members, cli: CommandLine, tmp_path: Path) -> None:
-    """Not even if the same backup is restored twice."""
+def test_a_restore_keeps_all_data_and_never_reissues_a_token_id_or_revision(
+    solo: Members, cli: CommandLine, tmp_path: Path
+) -> None:
+    """The same backup is restored twice, because the second restore must not repeat numbers from the first."""
     file = tmp_path / "backup"
     fill(solo.clusters["solo"])
     cli.use(solo, "solo")
@@ -62,7 +64,7 @@ def test_a_restore_has_all_data_and_repeats_no_number(solo: Members, cli: Comman
     assert "is running" in cli.refusal(f"restore {file} --original-is-stopped")
     line = f"restore {file} --original-is-stopped {QUICK}"
     for _ in range(2):
-        before = numbers(solo.clusters["solo"])
+        before = issue_numbers(solo.clusters["solo"])
         solo.close()
         assert "belongs to a member" in cli.refusal(line)
         shutil.rmtree(solo.directory / "solo")
@@ -70,7 +72,7 @@ def test_a_restore_has_all_data_and_repeats_no_number(solo: Members, cli: Comman
         solo.start(["solo"])
         check(solo.clusters["solo"])
         assert not solo.clusters["solo"].map("later")
-        assert [new > old for new, old in zip(numbers(solo.clusters["solo"]), before, strict=True)] == [True] * 3
+        assert [new > old for new, old in zip(issue_numbers(solo.clusters["solo"]), before, strict=True)] == [True] * 3
 
 
 @pytest.mark.parametrize(
@@ -125,7 +127,7 @@ def test_no_message_ends_up_inside_a_streamed_backup(
 
 
 def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Path) -> None:
-    """Disk: the fixture has the data of `fill`. After a release it is never written again."""
+    """The fixture file holds the data that `fill` writes. Never regenerate it, because its format was released."""
     members = Members(["a"], tmp_path)
     file = Path(__file__).parent / "fixtures" / "format-1.backup"
     cli.use(members, "a")
@@ -149,7 +151,7 @@ def test_no_member_starts_from_an_unfinished_restore(tmp_path: Path) -> None:
         Members(["a"], tmp_path).start(["a"])
 
 
-def test_every_damage_of_a_file_is_noticed_before_it_is_used(tmp_path: Path) -> None:
+def test_any_damage_to_a_backup_file_is_detected_before_it_is_used(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     with closing(BackupWriter(str(path))) as file:
         file.write(b"first")
@@ -173,7 +175,7 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: Comma
     repair = "repair --majority-is-lost"
     assert "in use" in cli.refusal(repair)
     three.close("a")
-    before = numbers(three.clusters["b"])
+    before = issue_numbers(three.clusters["b"])
     assert "is running" in cli.refusal(repair)
     three.close("c")
     until(lambda: not three.clusters["b"].stats()["leader"])
@@ -183,9 +185,8 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: Comma
     output = cli(f"{repair} {QUICK}")
     assert "LOSES" in output
     three.start(["a"])
-    with pytest.raises(
-        coordlib.StartError, match=r"before a restore|another cluster"
-    ):  # a survivor with its old directory
+    # A surviving member cannot rejoin with its old data directory.
+    with pytest.raises(coordlib.StartError, match=r"before a restore|another cluster"):
         three.make("b").start()
     for name in "bc":
         shutil.rmtree(three.directory / name)
@@ -194,19 +195,19 @@ def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: Comma
     cli(output.partition("     coordlib ")[2].splitlines()[0])
     three.close("a")
     check(three.clusters["b"])
-    assert [new > old for new, old in zip(numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
+    assert [new > old for new, old in zip(issue_numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
 
 
 @pytest.mark.slow
 def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli: CommandLine) -> None:
-    """The settings of a newcomer need only one other member, and that one is gone."""
+    """The new member's settings list only one other member, which is down, but the rest of the cluster is running."""
     newcomer = Members(["d"], three.directory)
     newcomer.endpoints["a"] = three.endpoints["a"]
     with closing(newcomer.make("d")) as cluster:
         cluster.start(wait=False)
         three.clusters["a"].members.add("d", newcomer.endpoints["d"], learner=True)
         cluster.start()
-        cluster.map("m", consistency="sequential")["k"] = 1  # it has the log now
+        cluster.map("m", consistency="sequential")["k"] = 1  # the new member has now received the log
     three.close("a")
     three.clusters["b"].counter("n").add()
     cli.use(newcomer, "d")
@@ -216,19 +217,18 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli
 @pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])
 def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
     """
-    Its connections stay open.
-
-    The write that met the hanging leader is executed once. Its own application goes on.
+    The hung leader's connections stay open. A write sent to it must run exactly once, and the leader's own application
+    must keep working.
     """
     name = three.clusters["a"].stats()["leader"]
     other = three.clusters["b" if name == "a" else "a"]
     driver = member_of(three.clusters[name])
-    part = driver._storage if stuck == "write" else driver._kernel.group.machine
-    original, is_over = getattr(part, stuck), threading.Event()
-    monkeypatch.setattr(part, stuck, lambda *arguments: is_over.wait() and original(*arguments))
+    component = driver._storage if stuck == "write" else driver._kernel.group.machine
+    original, unblocked = getattr(component, stuck), threading.Event()
+    monkeypatch.setattr(component, stuck, lambda *arguments: unblocked.wait() and original(*arguments))
     try:
         assert other.counter("n").add() == 1
         assert other.stats()["leader"] != name
         assert three.clusters[name].counter("n").add() == 2
     finally:
-        is_over.set()
+        unblocked.set()

@@ -1,4 +1,4 @@
-"""Root leaves the files of a service's user alone, and other users cannot block or redirect ours."""
+"""File ownership: root creates no files in a service user's directory, and other users cannot hijack our files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SERVICE = 54321
 BACKUP = Path(__file__).parent / "fixtures" / "format-1.backup"
 
 
-def give_away(directory: Path) -> None:
+def chown_to_service(directory: Path) -> None:
     for path in (directory, *directory.rglob("*")):
         os.lchown(path, SERVICE, SERVICE)
 
@@ -43,7 +43,7 @@ def as_service() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("state", ["missing", "empty", "used"])
-def test_no_command_of_root_leaves_files_in_the_directory_of_a_service(
+def test_commands_run_as_root_leave_no_files_in_the_directory_of_a_service(
     cli: CommandLine, tmp_path: Path, state: str
 ) -> None:
     members = Members(["a"], tmp_path)
@@ -52,7 +52,7 @@ def test_no_command_of_root_leaves_files_in_the_directory_of_a_service(
     elif state == "used":
         members.start(["a"])
         members.close()
-    give_away(tmp_path)
+    chown_to_service(tmp_path)
     cli.use(members, "a")
     for line in (
         "serve",
@@ -71,16 +71,16 @@ def test_root_does_not_start_a_local_cluster_in_the_directory_of_another_user(
     cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("signal.signal", lambda *_: None)  # the command would keep its handlers
-    give_away(tmp_path)
+    chown_to_service(tmp_path)
     cli.set(local_dir=tmp_path / "local")
     cli("locks run nightly -- true", 125)
     assert f"mkdir -p {tmp_path}/local" in cli.errors
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_that_locks_the_service_out_is_reported_with_its_chown(cli: CommandLine) -> None:
-    with TemporaryDirectory() as name:  # the service cannot enter the directories of pytest
-        give_away(Path(name))
+def test_a_file_that_the_service_cannot_read_is_reported_with_a_chown_command(cli: CommandLine) -> None:
+    with TemporaryDirectory() as name:  # the service user cannot access pytest's directories
+        chown_to_service(Path(name))
         (Path(name) / "lock").touch(0o600)
         with as_service():
             with pytest.raises(PermissionError) as caught:
@@ -110,7 +110,7 @@ def test_a_link_that_another_user_has_planted_is_not_followed(
     assert not list(target.iterdir())
 
 
-def test_a_lock_on_a_readable_data_dir_delays_no_attachment(
+def test_a_flock_on_the_data_directory_does_not_block_attaching(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     descriptor = os.open(tmp_path, os.O_RDONLY)
@@ -120,5 +120,5 @@ def test_a_lock_on_a_readable_data_dir_delays_no_attachment(
         cluster="shop", node="a", members={"a": "tcp://a:1"}, secrets=(SECRET,), data_dir=str(tmp_path)
     )
     with monkeypatch.context() as patch:
-        patch.setattr("time.sleep", lambda _: pytest.fail("it waits for the lock of another user"))
+        patch.setattr("time.sleep", lambda _: pytest.fail("waited for a lock that any user could hold"))
         assert MemberDirectory(settings).attached() == []

@@ -55,7 +55,7 @@ def _check(cluster: coordlib.Cluster) -> None:
     assert all(new > old for new, old in zip(_new_numbers(cluster), issued, strict=True))
 
 
-def test_the_current_version_has_left_its_files() -> None:
+def test_the_current_version_has_a_saved_backup_and_data_directory() -> None:
     assert {path.name for path in (RELEASES / coordlib.__version__).iterdir()} == {"backup", "data.tar.gz"}
 
 

@@ -1,4 +1,4 @@
-"""Readers that bring a revision, a position or a version from before a restore."""
+"""Readers that resume from a revision, position or version that they obtained before a restore."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def is_lost(error: object) -> bool:
     return isinstance(error, coordlib.RevisionCompacted) and error.is_lost
 
 
-def test_a_reader_is_told_of_a_lost_place_and_goes_on_from_a_kept_one(solo: Members) -> None:
-    """The same backup is restored twice, so the second restore also loses the numbers of the first."""
+def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(solo: Members) -> None:
+    """The same backup is restored twice, so the positions issued after the first restore are lost as well."""
     cluster = solo.clusters["solo"]
     revision, position = cluster.map("admins").put("ada", True), append(cluster, 2)
     pieces, lost = back_up(solo), []
@@ -91,7 +91,7 @@ def test_a_reader_is_told_of_a_lost_place_and_goes_on_from_a_kept_one(solo: Memb
 
 
 def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Path) -> None:
-    """Also if more events were appended than were lost. A view that was behind the backup goes on."""
+    """New events must not hide the loss, even if they outnumber the lost ones. A view that saw none continues."""
     connect = partial(sqlite3.connect, tmp_path / "views.db")
     seen: list[int] = []
 
@@ -131,8 +131,8 @@ def sharded(tmp_path: Path) -> Iterator[Members]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("index", range(2))
-def test_consumers_whose_shard_is_ahead_of_the_events_skip_no_new_one(sharded: Members, index: int) -> None:
-    """Those with side effects go on. A view stops, and so does a group that is given a lost position."""
+def test_consumers_restored_to_a_later_point_than_their_events_skip_no_new_events(sharded: Members, index: int) -> None:
+    """Consumers with side effects continue, but a view stops, as does a group that starts from a lost position."""
     stream, name = f"{{{NAMES[index]}}}", NAMES[1 - index]
     seen: list[int] = []
     handlers = {"Paid": lambda event, *_: seen.append(event.version)}
@@ -155,8 +155,8 @@ def test_consumers_whose_shard_is_ahead_of_the_events_skip_no_new_one(sharded: M
     parts[index] = earlier[index]
     cluster = restored(sharded, [*parts[0], *parts[1]])
     newest, seen[:] = append(cluster, 3, stream), []
-    *going, view = consumers(cluster)
-    for consumer in going:
+    *continuing, view = consumers(cluster)
+    for consumer in continuing:
         assert consumer.lag() == 3
         with consumer:
             assert consumer.wait(newest)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 @contextmanager
 def running(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
-    """Start the wrapper without a terminal, as cron does."""
+    """Start `coordlib locks run` without a terminal, as cron does."""
     options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen([*RUN, *arguments], text=True, start_new_session=True, **options) as wrapper:
         try:
@@ -31,19 +31,19 @@ def running(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
             wrapper.kill()
 
 
-def line_of(wrapper: subprocess.Popen[str]) -> str:
+def read_line(wrapper: subprocess.Popen[str]) -> str:
     assert wrapper.stdout is not None
     return wrapper.stdout.readline().strip()
 
 
-def finish(*arguments: str) -> tuple[int, str, str]:
+def run_to_completion(*arguments: str) -> tuple[int, str, str]:
     with running(*arguments) as wrapper:
         output, errors = wrapper.communicate()
     return wrapper.returncode, output, errors
 
 
 def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments(cluster: Cluster) -> None:
-    """It can also use coordlib itself, which rejects unknown variables."""
+    """The child also connects to the cluster, to check that COORDLIB_LOCK_TOKEN is not rejected as unknown."""
     code = (
         "import coordlib, os, sys\n"
         "with coordlib.connect() as cluster:\n"
@@ -67,35 +67,35 @@ def test_the_exit_status_survives_a_parent_that_ignores_sigchld() -> None:
 
 def test_a_busy_lock_is_skipped_or_times_out(cluster: Cluster) -> None:
     with cluster.lock("a"):
-        assert finish("--skip", "a", "--", "echo", "ran") == (0, "", "")
-        status, output, errors = finish("a", "--timeout", "0.01", "--", "echo", "ran")
+        assert run_to_completion("--skip", "a", "--", "echo", "ran") == (0, "", "")
+        status, output, errors = run_to_completion("a", "--timeout", "0.01", "--", "echo", "ran")
         assert (status, output) == (124, "") and cluster.lock("a").info().owner in errors
 
 
 @pytest.mark.slow
 def test_failures_of_the_wrapper_have_their_own_exit_statuses(cluster: Cluster) -> None:
-    assert finish("a", "--", "no-such-program")[0] == 127
-    assert finish("a")[0] == finish("a" * 300, "--", "true")[0] == 125
+    assert run_to_completion("a", "--", "no-such-program")[0] == 127
+    assert run_to_completion("a")[0] == run_to_completion("a" * 300, "--", "true")[0] == 125
     assert not cluster.lock("a").locked()
 
 
 def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.close()
     monkeypatch.setenv("COORDLIB_START_TIMEOUT", "0.2")
-    assert finish("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
+    assert run_to_completion("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
 
 
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster, send: Any) -> None:
-    """Here the outer shell dies immediately, while the job that it has started is still cleaning up."""
+    """The outer shell dies immediately on SIGTERM, while the job that it started is still cleaning up."""
     job = "trap 'trap : TERM; echo cleaning up; until read line; do :; done; exit' TERM; sleep 1000 & echo ready; wait"
     script = f'trap "echo noted" USR1; exec 3<&0; sh -c "{job}" <&3 & wait; wait; echo next'
     with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
-        assert line_of(wrapper) == "ready"
+        assert read_line(wrapper) == "ready"
         wrapper.send_signal(signal.SIGUSR1)  # once this has been forwarded, the wrapper has seen the job
-        assert line_of(wrapper) == "noted"
+        assert read_line(wrapper) == "noted"
         send(wrapper.pid, signal.SIGTERM)
-        assert line_of(wrapper) == "cleaning up" and cluster.lock("a").locked()
+        assert read_line(wrapper) == "cleaning up" and cluster.lock("a").locked()
         assert "next" not in wrapper.communicate("continue\n")[0]
     assert wrapper.returncode == 128 + signal.SIGTERM and not cluster.lock("a").locked()
 
@@ -115,7 +115,7 @@ def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigt
 ) -> None:
     script = f"{shell} -c \"trap '' TERM; echo ready; exec sleep 1000\" & wait"
     with running("--kill-after", "0.1", "a", "--", "sh", "-c", script) as wrapper:
-        assert line_of(wrapper)
+        assert read_line(wrapper)
         cluster.lock("a").break_()
         _, errors = wrapper.communicate()  # this returns only when no process has the pipes open any more
     assert wrapper.returncode == 123 and "the command was stopped" in errors
@@ -124,14 +124,14 @@ def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigt
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can kill a child when its parent dies")
 def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
     with running("a", "--", "sh", "-c", "echo $$; exec sleep 1000") as wrapper:
-        child = int(line_of(wrapper))
+        child = int(read_line(wrapper))
         wrapper.kill()
         until(lambda: has_ended(child))
 
 
 def test_killing_the_process_group_kills_the_whole_command() -> None:
     with running("a", "--", "sh", "-c", "sleep 1000 & echo $!; wait") as wrapper:
-        grandchild = int(line_of(wrapper))
+        grandchild = int(read_line(wrapper))
         os.killpg(wrapper.pid, signal.SIGKILL)
         until(lambda: has_ended(grandchild))
 

@@ -1,4 +1,4 @@
-"""A cluster with shards is operated as one."""
+"""Commands and monitoring treat a sharded cluster as a single cluster."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def members(tmp_path: Path) -> Iterator[Members]:
 
 
 def fill(cluster: coordlib.Cluster) -> list[int]:
-    """Write to each shard, and hold a lock there. Returns the tokens."""
+    """Write to each shard and acquire a lock on it. Return the fencing tokens."""
     for name in NAMES:
         cluster.map(name)["key"] = name
         cluster.stream(f"{{{name}}}").append(("Placed", {}))
@@ -52,7 +52,7 @@ def check(cluster: coordlib.Cluster, tokens: list[int]) -> None:
 
 
 def test_the_page_and_the_metrics_show_every_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coordlib.node.member.leadership.STALLS_MAX", 1000)  # a busy machine is no problem here
+    monkeypatch.setattr("coordlib.node.member.leadership.STALLS_MAX", 1000)  # do not report stalls on a busy machine
     with coordlib.local(shards=2) as cluster, site_of(cluster.asgi(token=TOKEN, read_only=False)) as site:
         tokens = fill(cluster)
         overview = site.overview()
@@ -107,7 +107,7 @@ def test_no_shard_starts_empty_after_an_unfinished_restore(tmp_path: Path) -> No
 
 @pytest.mark.slow
 def test_the_commands_work_on_all_shards(members: Members, cli: CommandLine, tmp_path: Path) -> None:
-    """One member grows to two, loses the second, is repaired, and is then restored from a backup."""
+    """The cluster grows from one member to two, loses the second, is repaired, and is restored from a backup."""
     endpoints, file = free_endpoints(["n1", "n2"], 2), tmp_path / "backup"
     members.endpoints = {"n1": endpoints["n1"]}
     members.start(["n1"])

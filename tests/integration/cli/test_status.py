@@ -29,7 +29,6 @@ def environment(three: Members, cli: CommandLine) -> Members:
 
 
 def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cli: CommandLine) -> None:
-    """A leader, two followers, indexes and sessions. The exit code is 0, and there are no problems."""
     until(lambda: all(m["is_up"] for c in environment.clusters.values() for m in c.stats()["members"].values()))
     # A follower applies an entry a moment after the leader.
     until(lambda: all(cluster.stats()["sessions"] == 3 for cluster in environment.clusters.values()))
@@ -44,7 +43,6 @@ def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cl
 
 
 def test_status_learns_the_other_members_from_one_endpoint(three: Members, cli: CommandLine, tmp_path: Path) -> None:
-    """--endpoints, --cluster and a secret file are enough. With --json it prints the members' complete status."""
     (tmp_path / "secret").write_text(f"# of the tests\n{three.secret}\n")
     cli.set(secret=OTHER_SECRET)  # the argument overrides it
     arguments = f"--endpoints {three.endpoints['b']} --cluster shop"
@@ -55,23 +53,24 @@ def test_status_learns_the_other_members_from_one_endpoint(three: Members, cli: 
     assert answer["members"]["a"]["wire"]["frames_received"] > 0
 
 
-def test_status_needs_no_leader_and_locks_needs_one(environment: Members, cli: CommandLine) -> None:
-    """With one of three members there is no quorum. The output says so, and names the missing members."""
+def test_without_a_leader_status_names_the_missing_members_and_locks_fails(
+    environment: Members, cli: CommandLine
+) -> None:
     environment.close("b", "c")
     until(lambda: not environment.clusters["a"].stats()["leader"])
     out = cli("status", 1)
     assert "NO LEADER" in out
     (row,) = [line.split() for line in out.splitlines() if line.startswith("a ")]
     assert row[1] != "leader"
-    assert int(row[4]) > 0  # what it has applied
+    assert int(row[4]) > 0  # the applied index
     for name in ("b", "c"):
         assert f"{name} at {environment.endpoints[name]} does not answer" in out
-    until(lambda: "no leader" in cli.refusal("locks --timeout 0.5"))  # it may not connect in so short a time
+    until(lambda: "no leader" in cli.refusal("locks --timeout 0.5"))  # connecting may take longer than the timeout
 
 
 @pytest.mark.slow
 def test_a_probe_of_one_member_does_not_depend_on_the_others(environment: Members, cli: CommandLine) -> None:
-    """With --endpoints, the exit code is about the members there. The output still names the one that is down."""
+    """With --endpoints, the exit code reflects only the listed members, although the output covers all of them."""
     lost = environment.endpoints["c"]
     environment.close("c")
     until(lambda: environment.clusters["a"].stats()["leader"] in ("a", "b"))
@@ -81,16 +80,17 @@ def test_a_probe_of_one_member_does_not_depend_on_the_others(environment: Member
     cli("status", 1)
 
 
-def test_a_wrong_secret_of_the_command_is_explained(cluster: Cluster, cli: CommandLine) -> None:
-    """On a busy machine, the timeout may come before the refusal. Then the command is repeated."""
+def test_a_command_with_the_wrong_secret_explains_the_problem(cluster: Cluster, cli: CommandLine) -> None:
+    """The command is repeated because, on a busy machine, it may time out before the member rejects it."""
     cli.set(secret=OTHER_SECRET)
     until(lambda: "COORDLIB_SECRET" in cli.refusal("status --timeout 0.5"))
     until(lambda: "COORDLIB_SECRET" in str(json.loads(cli("status --timeout 0.5 --json", 2))["problems"]))
 
 
 @pytest.mark.slow
-def test_a_wrong_secret_of_a_member_is_explained(environment: Members, cli: CommandLine) -> None:
-    """The member does not start. The status of the others has the reason."""
+def test_a_member_with_the_wrong_secret_fails_to_start_and_status_says_why(
+    environment: Members, cli: CommandLine
+) -> None:
     environment.close("c")
     assert_start_fails(environment.make("c", secret=OTHER_SECRET, start_timeout=1.5), "COORDLIB_SECRET")
     out = cli("status", 1)
@@ -120,8 +120,8 @@ def test_status_waits_for_members_if_a_newcomer_answers_first(
     assert "not formed" not in cli("status")
 
 
-def test_a_follower_names_the_leader() -> None:
-    """The command may be unable to reach the leader. A member that still knows only an older term does not count."""
+def test_status_takes_the_leader_from_the_follower_with_the_newest_term() -> None:
+    """The command may be able to reach the followers but not the leader."""
     numbers = {"is_formed": True, "commit_index": 9, "applied_index": 9, "sessions": 3, "clients": 0}
     members = {name: {"endpoint": f"tcp://{name}:7400"} for name in "abc"}
     follower = {**numbers, "role": "follower", "members": members}
@@ -132,7 +132,6 @@ def test_a_follower_names_the_leader() -> None:
 
 
 def test_each_problem_is_shown_once() -> None:
-    """Counters of bad input, and problems of members. A member without a cluster has no indexes."""
     status = {
         "is_formed": False,
         "clients": 1,
@@ -191,8 +190,8 @@ def test_break_names_the_lock_of_an_election(cluster: Cluster, cli: CommandLine)
 # -- serve ---------------------------------------------------------------------------------------------------
 
 
-class Served:
-    """`coordlib serve` in its own process. It has the settings of the test's environment."""
+class ServeProcess:
+    """A `coordlib serve` subprocess that inherits the test's environment variables."""
 
     def __init__(self, directory: Path, arguments: str) -> None:
         self.process = subprocess.Popen(
@@ -209,7 +208,7 @@ class Served:
         return self.process.stdout.readline()
 
     def stop(self, number: int = signal.SIGTERM) -> None:
-        """The signal must end it cleanly."""
+        """Send a signal, and assert that the process exits cleanly."""
         self.process.send_signal(number)
         _, errors = self.process.communicate(timeout=20)
         assert self.process.returncode == 0 and "Traceback" not in errors, errors
@@ -219,7 +218,7 @@ class Served:
             self.process.kill()
 
 
-def config_of(directory: Path) -> Path:
+def write_config(directory: Path) -> Path:
     path = directory / "solo.toml"
     path.write_text(
         f'cluster = "shop"\nnode = "solo"\nsecret = "{OTHER_SECRET}"\ndata_dir = "data"\n'
@@ -229,14 +228,9 @@ def config_of(directory: Path) -> Path:
 
 
 def test_serve_runs_until_a_signal_and_restarts_from_its_disk(tmp_path: Path, cli: CommandLine) -> None:
-    """
-    It prints one line when it is ready.
-
-    Both SIGTERM and SIGINT stop it. `status` reads the same file of settings.
-    """
-    config = config_of(tmp_path)
+    config = write_config(tmp_path)
     for number, term in ((signal.SIGTERM, 1), (signal.SIGINT, 2)):
-        with closing(Served(tmp_path, f"--config {config}")) as served:
+        with closing(ServeProcess(tmp_path, f"--config {config}")) as served:
             line = served.first_line()
             assert "solo serves cluster 'shop' at tcp://127.0.0.1:" in line
             assert f"solo leads term {term}" in line
@@ -246,17 +240,16 @@ def test_serve_runs_until_a_signal_and_restarts_from_its_disk(tmp_path: Path, cl
 
 def test_arguments_of_serve_override_the_environment(tmp_path: Path, cli: CommandLine) -> None:
     cli.set(secret=OTHER_SECRET, cluster="other", node="solo")
-    with closing(Served(tmp_path, f"--cluster shop --members solo={free_endpoint()} --data-dir data")) as served:
+    with closing(ServeProcess(tmp_path, f"--cluster shop --members solo={free_endpoint()} --data-dir data")) as served:
         assert "cluster 'shop'" in served.first_line()
         assert (tmp_path / "data").is_dir()
         served.stop()
 
 
 @pytest.mark.slow
-def test_a_signal_stops_serve_during_its_start(tmp_path: Path, cli: CommandLine) -> None:
-    """While it waits for the other members."""
+def test_a_signal_stops_serve_while_it_waits_for_the_other_members(tmp_path: Path, cli: CommandLine) -> None:
     cli.use(Members(["a", "b"], tmp_path), "a")
-    with closing(Served(tmp_path, "--verbose")) as served:
+    with closing(ServeProcess(tmp_path, "--verbose")) as served:
         assert any("node started" in line for line in served.process.stderr or ())
         served.stop()
 
@@ -265,7 +258,7 @@ def test_a_signal_stops_serve_during_its_start(tmp_path: Path, cli: CommandLine)
 def test_serve_answers_probes_while_it_waits_for_the_others(tmp_path: Path, cli: CommandLine) -> None:
     cli.use(Members(["a", "b"], tmp_path), "a")
     cli.set(http_token=TOKEN)
-    with closing(Served(tmp_path, "--http 127.0.0.1:0")) as served:
+    with closing(ServeProcess(tmp_path, "--http 127.0.0.1:0")) as served:
         site = Site(served.first_line().split()[-1])
         assert [site.ask(path)[0] for path in ("livez", "readyz", "metrics")] == [200, 503, 200]
         until(lambda: site.overview()["headline"] == "not formed yet")
@@ -279,7 +272,6 @@ def test_serve_explains_a_bad_http_address(solo: Members, tmp_path: Path, cli: C
 
 
 def test_serve_explains_why_it_cannot_start(solo: Members, tmp_path: Path, cli: CommandLine) -> None:
-    """Missing settings, an unknown key, a port in use: one message each, and exit code 2."""
     assert "Set COORDLIB_CLUSTER" in cli.refusal("serve")
     (tmp_path / "bad.toml").write_text('cluster = "shop"\ncolour = "red"\n')
     assert "colour" in cli.refusal(f"serve --config {tmp_path / 'bad.toml'}")

@@ -1,4 +1,4 @@
-"""`coordlib tx`: showing transactions, and recording decisions of people."""
+"""`coordlib tx`: inspecting transactions and recording an operator's manual decisions."""
 
 from __future__ import annotations
 
@@ -57,7 +57,6 @@ def shop(cluster: Cluster) -> Shop:
 
 
 def test_decisions_are_listed_newest_first(shop: Shop, cli: CommandLine) -> None:
-    """Committed and aborted ones. With --pending, only those with unfinished branches."""
     assert "no decided transactions" in cli("tx list")
     old, aborted, pending = shop.gtid(5000), shop.gtid(3000), shop.gtid()
     shop.commit(old)
@@ -72,7 +71,7 @@ def test_decisions_are_listed_newest_first(shop: Shop, cli: CommandLine) -> None
 
 
 class FakeClient:
-    """A cluster with transactions of these ages, in ms. Counts the rows that are read."""
+    """A fake client that lists transactions of the given ages, and counts how many rows are read."""
 
     def __init__(self, *ages_ms: int) -> None:
         self._now_ms = 1_800_000_000_000
@@ -106,7 +105,6 @@ DAY_MS = 86_400_000
     ],
 )
 def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], read_max: int) -> None:
-    """The result has the requested number of rows, and one more if there are more."""
     fake = FakeClient(*ages_ms)
     client: Any = fake
     for count in (1, 50):
@@ -117,7 +115,7 @@ def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], rea
 
 
 def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: CommandLine) -> None:
-    """It is found by the transaction's name, and by its name in PostgreSQL."""
+    """`tx show` accepts either the transaction id or the branch's prepared transaction name in PostgreSQL."""
     gtid, bqual = shop.gtid(), shop.bqual(1)
     shop.commit(gtid, bqual)
     gid = postgresql_gid(cluster_tag(shop.cluster._node.cluster_uuid), gtid, bqual)
@@ -132,7 +130,7 @@ def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: Comm
 
 
 def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLine) -> None:
-    """Recovery finishes young ones, so people need not act."""
+    """Recent unfinished branches need no operator, because recovery normally finishes them."""
     assert "no unfinished branches" in cli("tx in-doubt")
     shop.commit(shop.gtid(2000), shop.bqual(1))
     assert "unfinished for" in cli("tx in-doubt")
@@ -146,8 +144,7 @@ def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLi
     assert counts["pending_oldest_ms"] >= 300_000
 
 
-def test_an_undecided_transaction_can_be_aborted_but_not_committed(shop: Shop, cli: CommandLine) -> None:
-    """Only with --force. Without it nothing changes, and the message explains the risk. An earlier decision stands."""
+def test_an_undecided_transaction_can_be_aborted_with_force_but_never_committed(shop: Shop, cli: CommandLine) -> None:
     gtid = shop.gtid()
     assert "can contradict" in cli.refusal(f"tx resolve {gtid.hex()} --abort")
     assert "cannot be committed by hand" in cli.refusal(f"tx resolve {gtid.hex()} --commit --force")
@@ -160,8 +157,8 @@ def test_an_undecided_transaction_can_be_aborted_but_not_committed(shop: Shop, c
     assert "nothing to do" in cli(f"tx resolve {gtid.hex()} --abort --force")
 
 
-def test_a_branch_ended_by_hand_is_recorded_until_it_is_forgotten(shop: Shop, cli: CommandLine) -> None:
-    """It is no longer pending. The outcome of the transaction does not change."""
+def test_a_manually_resolved_branch_is_recorded_until_it_is_forgotten(shop: Shop, cli: CommandLine) -> None:
+    """Resolving a branch removes it from the pending list, but does not change the transaction's outcome."""
     gtid, gone, other = shop.gtid(), shop.bqual(1), shop.bqual(2)
     shop.commit(gtid, gone, other)
     assert "CONTRADICTS" in cli.refusal(f"tx resolve {gtid.hex()} --abort --branch {gone.hex()}")
@@ -179,7 +176,6 @@ def test_a_branch_ended_by_hand_is_recorded_until_it_is_forgotten(shop: Shop, cl
 
 
 def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:
-    """The error for a wrong name says where to find a right one."""
     resolve = f"resolve {shop.gtid().hex()} --abort --branch"
     for arguments, words in (
         ("show xyz", "give the 32 hexadecimal digits from an error or `coordlib tx list`"),
@@ -191,12 +187,7 @@ def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:
         assert words in cli.refusal(f"tx {arguments}")
 
 
-def test_after_a_skip_unknown_transactions_have_an_unknown_outcome(shop: Shop, cli: CommandLine) -> None:
-    """
-    It needs the confirmation that the original is stopped.
-
-    New transactions work as before, and a repetition is safe.
-    """
+def test_after_a_skip_transactions_without_a_record_have_an_unknown_outcome(shop: Shop, cli: CommandLine) -> None:
     kept, lost = shop.gtid(), shop.gtid()
     shop.commit(kept, shop.bqual(1))
     assert "--original-is-stopped" in cli.refusal("tx skip")

@@ -19,7 +19,8 @@ import wrapt
 from coordlib.databases.orm import make_adapter
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import BranchFailed, Finish, Vote
-from tests.support.databases import INSERT, Either, Postgres, names, opened, running, sql
+from tests.support.database_servers import running
+from tests.support.databases import INSERT, Either, Postgres, names, opened, sql
 
 DRIVERS: dict[str, Any] = {"psycopg": psycopg, "psycopg2": psycopg2}
 

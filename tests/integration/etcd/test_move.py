@@ -14,14 +14,12 @@ from coordlib import Cluster, StartError
 from coordlib.cli import main
 from coordlib.node.etcd_log.client import EtcdClient
 from coordlib.node.etcd_log.requests import PutOp, Txn
-from tests.integration.cli.conftest import _no_settings, solo, three
 from tests.support.clusters import SECRET
 from tests.support.command_line import Members
 from tests.support.etcd import etcdctl, servers
 from tests.support.programs import until
 
-__all__ = ["_no_settings", "solo", "three"]  # fixtures
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 
 class Operator:

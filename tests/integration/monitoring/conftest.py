@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -12,9 +11,7 @@ from tests.support.status_site import TOKEN, Site, site_of
 
 
 @pytest.fixture(autouse=True)
-def _settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in os.environ if name.startswith("COORDLIB_")]:
-        monkeypatch.delenv(name)
+def _http_token(clean_environment: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORDLIB_HTTP_TOKEN", TOKEN)
 
 

@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 import coordlib
-from tests.integration.cli.conftest import solo as solo
 from tests.support.clusters import SECRET
 from tests.support.command_line import Members
 from tests.support.programs import ROOT, until

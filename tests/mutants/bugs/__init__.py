@@ -1,4 +1,4 @@
-"""The planted bugs, in one module for each promise."""
+"""The planted bugs, with one module for each group of guarantees."""
 
 from __future__ import annotations
 

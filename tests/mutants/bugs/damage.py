@@ -1,4 +1,4 @@
-"""Promise: damage is noticed, and strangers stay out."""
+"""Bugs that let corrupt data go undetected, or let untrusted peers into the cluster."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ MUTANTS = (
     ),
     Mutant(
         "events-have-no-checksum",
-        "a disk returns other bytes than were written, and readers get them",
+        "bytes that were corrupted on disk are passed on to readers",
         unit_test("storage/test_events.py", "test_a_damaged_event_is_never_read"),
         [
             Edit(
@@ -73,7 +73,7 @@ MUTANTS = (
     ),
     Mutant(
         "etcd-records-are-not-chained",
-        "after a restore of etcd, a member goes on with another history",
+        "after etcd is restored from a backup, a member continues on a diverged history",
         unit_test("node/etcd_log/test_log.py", "test_a_member_notices_a_restore_after_the_log_has_grown_again"),
         [
             Edit(

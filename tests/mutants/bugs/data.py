@@ -1,4 +1,4 @@
-"""Promises of maps, watches and streams: conditions hold, and no change is lost, repeated or out of order."""
+"""Bugs in maps, watches and streams that ignore a condition, or that lose, repeat or reorder changes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
 MUTANTS = (
     Mutant(
         "insert-replaces-an-existing-value",
-        "put-if-absent that checks only before it sends: two callers win",
+        "put-if-absent is not checked when it is applied, so two callers both succeed",
         Seeds(0),
         [
             Edit(
@@ -19,7 +19,7 @@ MUTANTS = (
     ),
     Mutant(
         "key-ends-at-half-of-its-ttl",
-        "a lease in a map ends while its owner relies on it",
+        "a lease in a map expires while its owner still relies on it",
         unit_test("machine/test_expiry.py", "test_a_key_ends_when_its_time_is_over_and_not_before"),
         [
             Edit(
@@ -31,7 +31,7 @@ MUTANTS = (
     ),
     Mutant(
         "watch-has-a-gap-at-a-compaction",
-        "etcd #17529, #18089, #19179: a watch loses changes at a compaction, and does not say so",
+        "etcd #17529, #18089, #19179: a watch silently loses changes during a compaction",
         Seeds(0),
         [
             Edit(
@@ -43,7 +43,7 @@ MUTANTS = (
     ),
     Mutant(
         "copy-goes-back-to-what-a-slower-member-has",
-        "a client changes to a slower member, and a read returns an older state than the one before it",
+        "a client switches to a slower member, and a read returns an older state than the one before it",
         unit_test("node/client/test_copies.py", "test_a_slower_member_does_not_take_the_copy_back"),
         [Edit("coordlib.node.client.copies:Copies._ask", "sequence=revision", "sequence=_mutant_hit(0)")],
     ),
@@ -68,7 +68,7 @@ MUTANTS = (
     ),
     Mutant(
         "subscription-skips-an-event",
-        "protean #1088, Eventuous #222: a subscriber goes on after a position that it has not seen",
+        "protean #1088, Eventuous #222: a subscriber resumes after a position that it has not seen",
         Seeds(3),
         [
             Edit(
@@ -98,7 +98,7 @@ MUTANTS = (
     ),
     Mutant(
         "unhandled-events-are-acknowledged",
-        "a round ends in the middle of a page, and acknowledges all of it",
+        "a consumer stops partway through a page of events, but acknowledges the whole page",
         Seeds(0),
         [
             Edit(

@@ -1,4 +1,4 @@
-"""Promise: a majority has a write on disk before it returns, and never loses it."""
+"""Bugs that acknowledge a write before a majority has it on disk, or that lose it afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Promise: one leader in each term, which has every committed entry; and a majority always elects one."""
+"""Bugs that elect two leaders in one term, a leader that lacks committed entries, or no leader at all."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
 
 MUTANTS = (
     Mutant(
-        "vote-leaves-before-it-is-durable",
+        "vote-is-sent-before-it-is-durable",
         "Raft §5; hashicorp/raft #661: after a crash, the node votes again in the same term",
         Seeds(0),
         [
@@ -98,7 +98,7 @@ MUTANTS = (
     ),
     Mutant(
         "disk-that-lost-entries-votes",
-        "a member that lost acknowledged entries elects a leader without committed entries",
+        "a member that lost acknowledged entries elects a leader that lacks committed entries",
         scenario("persistence-a-truncated-log-loses-its-end"),
         [
             Edit(
@@ -172,14 +172,14 @@ MUTANTS = (
         [Edit("coordlib.raft.log:RaftLog._truncate", "[0] >= index:", "[0] >= index and not _mutant_hit():")],
     ),
     Mutant(
-        "removed-leader-goes-on",
+        "removed-leader-keeps-leading",
         "Thesis §4.2.2: a leader must step down when a configuration without it is committed",
         unit_test("raft/test_rawnode.py", "test_a_leader_steps_down_when_its_removal_is_committed"),
         [Edit("coordlib.raft.leader:LeaderState.advance_commit", "self.is_removed = True", "_mutant_hit()")],
     ),
     Mutant(
         "voters-change-without-joint-consensus",
-        "Thesis §4.1, figure 4.2: the old and the new voters have quorums that do not meet",
+        "Thesis §4.1, figure 4.2: the old and the new voters have quorums that do not overlap",
         Seeds(14),
         [
             Edit(

@@ -1,4 +1,4 @@
-"""Promise: an id occurs once under its name, whatever the clocks do."""
+"""Bugs that make a generator mint the same id twice."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ MUTANTS = (
     ),
     Mutant(
         "whole-window-is-returned",
-        "the next holder mints the ids again that were used before a clean shutdown",
+        "the next holder repeats the ids that were used before a clean shutdown",
         Seeds(0),
         [
             Edit(
@@ -59,7 +59,7 @@ MUTANTS = (
     ),
     Mutant(
         "window-is-extended-before-the-renewal-is-granted",
-        "leases that are extended by the request instead of the reply: ids are minted without a right to them",
+        "the lease is extended when the renewal is sent, so ids are minted from a window that was never granted",
         Seeds(0),
         [
             Edit(

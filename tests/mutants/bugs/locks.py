@@ -1,4 +1,4 @@
-"""Promise: one holder, waiters in order, rising tokens; the holder learns of a loss first."""
+"""Bugs that break mutual exclusion, the order of waiters, fencing tokens, or a holder's detection of a lost lock."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.mutants.mutant import Edit, Mutant, Seeds, scenario, unit_test
 MUTANTS = (
     Mutant(
         "release-compares-only-the-session",
-        "two threads of one process: the release of one frees the lock of the other",
+        "one thread's release frees a lock that another thread of the same process holds",
         unit_test("machine/test_locks.py", "test_a_late_release_does_not_free_a_later_acquisition"),
         [
             Edit(
@@ -44,7 +44,7 @@ MUTANTS = (
     ),
     Mutant(
         "last-waiter-is-served-first",
-        "the first waiter may wait for ever",
+        "the first waiter may wait forever",
         scenario("locks-first-come-first-served"),
         [
             Edit(
@@ -68,7 +68,7 @@ MUTANTS = (
     ),
     Mutant(
         "withdrawn-request-is-executed-when-it-arrives",
-        "Jepsen etcd client: an abandoned acquisition gets the lock later, and nobody releases it",
+        "Jepsen etcd client: an abandoned acquisition gets the lock later, and is never released",
         unit_test("machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"),
         [
             Edit(
@@ -80,7 +80,7 @@ MUTANTS = (
     ),
     Mutant(
         "semaphore-admits-one-too-many",
-        "an error by one: a semaphore has more holders than permits",
+        "an off-by-one error: a semaphore has more holders than permits",
         Seeds(2),
         [
             Edit(
@@ -93,7 +93,7 @@ MUTANTS = (
     ),
     Mutant(
         "reader-ignores-the-permits-of-holders",
-        "a reader joins a writer",
+        "a reader acquires the lock while a writer holds it",
         Seeds(0),
         [
             Edit(
@@ -146,7 +146,7 @@ MUTANTS = (
         ],
     ),
     Mutant(
-        "holder-confirms-a-break-and-goes-on",
+        "holder-keeps-using-a-broken-lock",
         "the process releases a broken lock, but `ensure_held` still returns",
         Seeds(1),
         [Edit("coordlib.api.locks.acquisition:Acquisition.broken", "self._state = _State.BROKEN", "_mutant_hit()")],

@@ -1,4 +1,4 @@
-"""Promise: a linearizable read sees every write that returned before it began."""
+"""Bugs that let a linearizable read miss a write that completed before the read began."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ MUTANTS = (
     ),
     Mutant(
         "reply-of-an-older-term-confirms-a-read",
-        "Thesis §6.4: a reply of an earlier term does not confirm the present leadership",
+        "Thesis §6.4: a reply of an earlier term does not confirm the current leadership",
         scenario("reads-a-reply-of-an-earlier-term-confirms-nothing"),
         [
             Edit(
@@ -121,7 +121,7 @@ MUTANTS = (
     ),
     Mutant(
         "etcd-read-ignores-the-batch-in-flight",
-        "the leader answers with an older value than a follower has shown",
+        "the leader answers with an older value than a follower has already returned",
         Seeds(17, step=20),
         [
             Edit(

@@ -1,4 +1,4 @@
-"""Promise: a command runs once, a definite error is true, and no single member is needed."""
+"""Bugs that run a command twice, report a definite failure wrongly, or make a client depend on a single member."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MUTANTS = (
     ),
     Mutant(
         "expired-session-is-revived-by-a-late-command",
-        "Thesis §6.3: a command of an ended session must not execute",
+        "Thesis §6.3: a command from an expired session must not execute",
         unit_test("machine/test_machine.py", "test_the_machine_does_what_a_model_does"),
         [
             Edit(

@@ -1,4 +1,4 @@
-"""Promise: a transaction has one outcome everywhere, and it never changes."""
+"""Bugs that let participants disagree about a transaction's outcome, or let the outcome change."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _OVER_HTTP = "tests/simulation/test_web_services.py::test_transactions_over_http
 MUTANTS = (
     Mutant(
         "slow-callee-is-taken-for-dead",
-        "a sweep removes the listener of a living callee, which then calls the wrong hooks",
+        "a sweep removes the listener of a live callee, which then calls the wrong hooks",
         "tests/unit/api/test_transaction_agent.py::test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource",
         [
             Edit(
@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "callee-is-unpinned-before-the-decision",
-        "the lock of a dead callee passes on although its transaction can still commit",
+        "the lock of a dead callee goes to the next waiter although its transaction can still commit",
         "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision",
         [Edit("coordlib.txn.recovery:_is_abandoned_gen", "return is_committed is not None", "return _mutant_hit()")],
     ),
@@ -141,7 +141,7 @@ MUTANTS = (
     ),
     Mutant(
         "writing-branch-counts-as-read-only",
-        "read-only optimization: a branch with writes ends after its vote, and nobody commits it",
+        "read-only optimization: a branch with writes ends after its vote, and is never committed",
         Seeds(2),
         [
             Edit(
@@ -153,7 +153,7 @@ MUTANTS = (
     ),
     Mutant(
         "decision-omits-a-participant",
-        "recovery never looks for a participant that is missing in the decision",
+        "recovery never looks for a participant that is missing from the decision",
         Seeds(0),
         [
             Edit(
@@ -189,7 +189,7 @@ MUTANTS = (
     ),
     Mutant(
         "one-step-with-two-tags",
-        "a transaction writes a map on the shard of another one",
+        "a transaction writes to a map on the wrong shard",
         Seeds(10, step=20),
         [Edit("coordlib.api.routing:together", "node.tag == other.tag", "_mutant_hit()")],
     ),

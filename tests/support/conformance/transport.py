@@ -115,7 +115,7 @@ class TransportSuite(ABC):
     can_drop_routes = True
 
     @pytest.fixture(autouse=True)
-    def _closed_at_the_end(self) -> Iterator[None]:
+    def _close_transports(self) -> Iterator[None]:
         self._opened: list[FrameTransport] = []
         yield
         for transport in self._opened:
@@ -146,11 +146,10 @@ class TransportSuite(ABC):
 
     # -- frames ------------------------------------------------------------------------------------
 
-    def test_it_has_all_methods_of_a_transport(self) -> None:
+    def test_the_transport_implements_the_frame_transport_protocol(self) -> None:
         assert isinstance(self.open().transport, FrameTransport)
 
     def test_frames_arrive_intact_and_in_order(self) -> None:
-        """Check that frames on one connection arrive unchanged and in order, whatever they contain."""
         server, client, connection = self.open_pair()
         frames = [bytes([index % 256]) * (index % 97 + 1) + b"%d" % index for index in range(500)]
         for frame in frames:
@@ -174,8 +173,7 @@ class TransportSuite(ABC):
         received = {event for event in client.events if isinstance(event, FrameReceived)}
         assert {FrameReceived(first, b"", b"to first"), FrameReceived(second, b"", b"to second")} == received
 
-    def test_a_frame_of_the_largest_size_arrives(self) -> None:
-        """Check that a frame of the maximum size can be sent in both directions."""
+    def test_a_frame_of_the_maximum_size_arrives_in_both_directions(self) -> None:
         server, client, connection, route = self.open_route(frame_size_bytes_max=1_000_000)
         frame = bytes(range(250)) * 4000
         assert client.transport.send(connection, frame)
@@ -184,8 +182,7 @@ class TransportSuite(ABC):
         assert [b"hello", frame] == server.frames
         assert [frame] == client.frames
 
-    def test_a_frame_that_the_peer_would_refuse_is_not_sent(self) -> None:
-        """Check that sending an empty or oversized frame raises an error and leaves the connection up."""
+    def test_an_empty_or_oversized_frame_raises_and_leaves_the_connection_up(self) -> None:
         server, client, connection, route = self.open_route(frame_size_bytes_max=1000)
         for frame in (b"", b"x" * 1001):
             with pytest.raises(LocalProtocolError):
@@ -212,7 +209,7 @@ class TransportSuite(ABC):
 
     # -- never blocking ----------------------------------------------------------------------------
 
-    def test_send_is_refused_while_nobody_listens(self) -> None:
+    def test_send_is_refused_while_the_peer_is_not_listening(self) -> None:
         """Check that `send` returns False immediately while disconnected, instead of queueing the frame."""
         client = self.open()
         connection = client.transport.connect(self.dead_endpoint())
@@ -233,47 +230,45 @@ class TransportSuite(ABC):
     def test_send_returns_false_when_the_queue_is_full(self) -> None:
         """Check that `send` does not block when the peer stops reading, and that accepted frames arrive later."""
         server, client, connection = self.open_pair(control_queue_frames_max=10)
-        taken = self._fill(lambda frame: client.transport.send(connection, frame))
+        accepted = self._fill(lambda frame: client.transport.send(connection, frame))
         assert client.transport.counters()["dropped_full"] >= 1
-        pump(server, client, until=lambda: len(server.frames) >= taken)
-        assert [_numbered(index) for index in range(taken)] == server.frames
+        pump(server, client, until=lambda: len(server.frames) >= accepted)
+        assert [_numbered(index) for index in range(accepted)] == server.frames
         assert client.transport.send(connection, b"room again")
         pump(server, client, until=lambda: server.frames[-1] == b"room again")
 
     def test_reply_returns_false_when_the_queue_is_full(self) -> None:
         """Check that `reply` does not block when the peer stops reading, and that accepted frames arrive later."""
         server, client, _, route = self.open_route(control_queue_frames_max=10)
-        taken = self._fill(lambda frame: server.transport.reply(route, frame))
+        accepted = self._fill(lambda frame: server.transport.reply(route, frame))
         assert server.transport.counters()["reply_dropped_full"] >= 1
-        pump(server, client, until=lambda: len(client.frames) >= taken)
-        assert [_numbered(index) for index in range(taken)] == client.frames
+        pump(server, client, until=lambda: len(client.frames) >= accepted)
+        assert [_numbered(index) for index in range(accepted)] == client.frames
         assert server.transport.reply(route, b"room again")
 
     def test_a_full_bulk_lane_does_not_hold_up_the_control_lane(self) -> None:
-        """Check that the bulk and control lanes have separate queues."""
         server, client, control = self.open_pair(bulk_queue_frames_max=4)
         bulk = client.transport.connect(server.transport.bind(self.endpoint()), Lane.BULK)
         pump(server, client, until=lambda: client.saw(ConnectionUp(bulk)))
-        taken = self._fill(lambda frame: client.transport.send(bulk, frame))
+        accepted = self._fill(lambda frame: client.transport.send(bulk, frame))
         assert client.transport.send(control, b"urgent")
-        pump(server, client, until=lambda: len(server.frames) == taken + 1)
+        pump(server, client, until=lambda: len(server.frames) == accepted + 1)
         assert b"urgent" in server.frames
 
     @staticmethod
     def _fill(send: Callable[[bytes], bool]) -> int:
         """Send frames until one is refused, and return the number that were accepted."""
         started = time.monotonic()
-        taken = 0
-        while send(_numbered(taken)):
-            taken += 1
-            assert taken < 20_000, "the queue has no limit"
+        accepted = 0
+        while send(_numbered(accepted)):
+            accepted += 1
+            assert accepted < 20_000, "the queue has no limit"
         assert time.monotonic() - started < _SECONDS_MAX, "sending blocks"
-        return taken
+        return accepted
 
     # -- poll and wake -----------------------------------------------------------------------------
 
-    def test_poll_with_zero_does_not_wait(self) -> None:
-        """Check that `poll(0)` returns an empty list immediately when there are no events."""
+    def test_poll_with_a_zero_timeout_does_not_wait(self) -> None:
         endpoint = self.open()
         endpoint.transport.poll(0)
         started = time.monotonic()
@@ -286,7 +281,7 @@ class TransportSuite(ABC):
         assert endpoint.transport.poll(0.05) == []
         assert 0.04 <= time.monotonic() - started < 5
 
-    def test_wake_makes_the_next_poll_return_at_once(self) -> None:
+    def test_wake_makes_the_next_poll_return_immediately(self) -> None:
         """Check that `wake` takes effect even if it is called repeatedly before the first poll."""
         endpoint = self.open()
         for _ in range(1000):
@@ -296,7 +291,7 @@ class TransportSuite(ABC):
         assert time.monotonic() - started < 5
         assert endpoint.transport.poll(0) == []
 
-    def test_wake_interrupts_a_poll_of_another_thread(self) -> None:
+    def test_wake_interrupts_a_poll_in_another_thread(self) -> None:
         """Check that no wake-up from another thread is lost, over many rounds."""
         endpoint = self.open()
         rounds = 200
@@ -320,10 +315,9 @@ class TransportSuite(ABC):
         thread.join()
         assert slowest < 5
 
-    # -- connections that come and go --------------------------------------------------------------
+    # -- disconnects and reconnects -- --------------------------------------------------------------
 
     def test_a_connection_may_be_opened_before_its_peer_listens(self) -> None:
-        """Check that a pending connection comes up once the peer starts listening."""
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         server.transport.close()
@@ -366,8 +360,7 @@ class TransportSuite(ABC):
         assert kinds.index(ConnectionDown) == len(kinds) - 1
         assert [b"%d" % index for index in range(len(client.frames))] == client.frames
 
-    def test_a_route_ends_with_its_connection(self) -> None:
-        """Check that a reply to a closed or unknown route is refused."""
+    def test_a_reply_to_a_closed_or_unknown_route_is_refused(self) -> None:
         server, client, connection, route = self.open_route()
         assert not server.transport.reply(b"never heard of", b"x")
         client.transport.disconnect(connection)
@@ -375,23 +368,18 @@ class TransportSuite(ABC):
         assert server.transport.counters()["reply_dropped_gone"] >= 1
         server.transport.drop_route(route)
 
-    def test_a_disconnected_connection_is_gone_for_good(self) -> None:
-        """
-        Check that a closed connection produces no more events, and that its id is not reused.
-
-        Also check that `disconnect` ignores unknown ids.
-        """
+    def test_a_closed_connection_produces_no_events_and_its_id_is_not_reused(self) -> None:
         server, client, connection, route = self.open_route()
         server.transport.reply(route, b"late")
         client.transport.disconnect(connection)
         client.transport.disconnect(connection)
         client.transport.disconnect(12345)
         assert not client.transport.send(connection, b"x")
-        heard = len(client.events)
+        event_count = len(client.events)
         again = client.transport.connect(server.transport.bind(self.endpoint()))
         assert connection != again
         pump(server, client, until=lambda: client.saw(ConnectionUp(again)))
-        assert len(client.events[heard:]) == 1
+        assert len(client.events[event_count:]) == 1
 
     def test_dropping_a_route_closes_the_peers_connection(self) -> None:
         """Check that the peer receives `ConnectionDown`, and then reconnects on a new route."""
@@ -417,9 +405,9 @@ class TransportSuite(ABC):
         bound = server.transport.bind(self.endpoint())
         connection = stranger.transport.connect(bound)
         pump(server, stranger, until=lambda: stranger.failures() and server.failures())
-        told = stranger.failures()[0]
-        assert (connection, bound) == (told.connection, told.address)
-        assert told.reason in ("wrong-key", "refused-key")
+        failure = stranger.failures()[0]
+        assert (connection, bound) == (failure.connection, failure.address)
+        assert failure.reason in ("wrong-key", "refused-key")
         assert server.failures()[0].connection == 0
         assert server.failures()[0].reason in ("wrong-key", "refused-key")
         assert not stranger.saw(ConnectionUp(connection))
@@ -454,7 +442,7 @@ class TransportSuite(ABC):
         ],
         ids="+".join,
     )
-    def test_a_secret_can_be_changed_one_node_after_the_other(self, acceptor: list[str], dialler: list[str]) -> None:
+    def test_the_secret_can_be_rotated_one_node_at_a_time(self, acceptor: list[str], dialler: list[str]) -> None:
         """Check that any two nodes can connect in both directions while the secret is being rotated."""
         server, client = self.open(*acceptor), self.open(*dialler)
         bound = server.transport.bind(self.endpoint())
@@ -464,7 +452,7 @@ class TransportSuite(ABC):
             assert client.transport.send(each, b"%d" % each)
         pump(server, client, until=lambda: len(server.frames) == len(connections))
 
-    # -- beginnings and ends -----------------------------------------------------------------------
+    # -- binding and closing -----------------------------------------------------------------------
 
     def test_an_address_that_is_taken_is_refused(self) -> None:
         """
@@ -482,7 +470,6 @@ class TransportSuite(ABC):
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
 
     def test_malformed_addresses_are_refused(self) -> None:
-        """Check that `bind` and `connect` reject a malformed address before opening anything."""
         endpoint = self.open()
         with pytest.raises(StartError):
             endpoint.transport.bind(self.malformed_endpoint())
@@ -516,8 +503,7 @@ class TransportSuite(ABC):
         assert bound == self.open().transport.bind(bound)
         client.transport.close()
 
-    def test_counters_have_stable_names_and_start_at_zero(self) -> None:
-        """Check that all counters exist from the start, and that `counters()` returns a copy."""
+    def test_counters_start_at_zero_and_are_returned_as_a_copy(self) -> None:
         transport = self.open().transport
         counters = transport.counters()
         assert {0} == set(counters.values())

@@ -1,12 +1,14 @@
-"""An initiator or a service that dies or waits at a named point of a transaction. Driven by `tests.support.crash_points.deployment`.
+"""
+A transaction initiator or service host that crashes or pauses at a named point. `deployment.py` runs it as:
 
     python -m tests.support.crash_points.application initiator|host
 
-The first line of the input has the settings, as a JSON object. The process prints "open" when it is ready. Each further
-line is a JSON object: for an initiator a transfer, whose outcome it prints; for a host the point at which it will die.
+The first input line holds the settings as a JSON object, and the process prints "open" once it is ready. Every later
+line is also a JSON object. An initiator receives a transfer, performs it and prints the outcome. A host receives the
+point at which it should crash.
 
-The points are in `CRASHES`. Library functions are wrapped so that the process kills itself there, as kill -9 does. At a
-point in `PAUSES` an initiator prints "waiting", and goes on after the next line.
+`CRASHES` lists the crash points, where library functions are patched so that the process sends itself SIGKILL. At a
+point listed in `PAUSES`, an initiator prints "waiting" and continues when it receives another line.
 """
 
 from __future__ import annotations
@@ -33,11 +35,11 @@ __all__ = ["CRASHES", "PAUSES", "shares"]
 
 
 def shares(places: list[str]) -> dict[str, int]:
-    """Return the amount of a transfer in each place. The first place pays the others, so the sum is 0."""
+    """Return the amount that a transfer books in each place. The first place pays the others, so the sum is 0."""
     return {place: 1 if number else 1 - len(places) for number, place in enumerate(places)}
 
 
-def say(text: str) -> None:
+def print_line(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 
@@ -46,7 +48,7 @@ def die(*_: Any, **__: Any) -> Any:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _dies_after(owner: Any, name: str) -> None:
+def _crash_after(owner: Any, name: str) -> None:
     original = getattr(owner, name)
 
     def wrapped(*args: Any, **kwargs: Any) -> Any:
@@ -56,11 +58,11 @@ def _dies_after(owner: Any, name: str) -> None:
     setattr(owner, name, wrapped)
 
 
-def _dies_before(owner: Any, name: str) -> None:
+def _crash_before(owner: Any, name: str) -> None:
     setattr(owner, name, die)
 
 
-def _dies_after_one_promise() -> None:
+def _crash_after_first_prepare() -> None:
     original = PostgreSQLBranch._prepare_gen
 
     def prepare(self: PostgreSQLBranch) -> Any:
@@ -70,13 +72,13 @@ def _dies_after_one_promise() -> None:
     PostgreSQLBranch._prepare_gen = prepare  # type: ignore[method-assign, assignment]
 
 
-def _waits_before(owner: Any, name: str) -> None:
-    """Wait once before a call. The next transfer does not wait."""
+def _pause_before(owner: Any, name: str) -> None:
+    """Patch a function so that its next call, and only that one, first waits for a line on stdin."""
     original = getattr(owner, name)
 
     def wrapped(*args: Any, **kwargs: Any) -> Any:
         setattr(owner, name, original)
-        say("waiting")
+        print_line("waiting")
         sys.stdin.readline()
         return original(*args, **kwargs)
 
@@ -84,36 +86,36 @@ def _waits_before(owner: Any, name: str) -> None:
 
 
 class _Vault(Vault):
-    def begins(self) -> None:
+    def before_booking(self) -> None:
         pass
 
     def book(self, number: str, change: int) -> None:
-        self.begins()
+        self.before_booking()
         super().book(number, change)
 
 
 CRASHES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
-    "before-prepare": lambda: None,  # in the transaction's block
-    "after-one-promise": _dies_after_one_promise,
-    "after-prepare": lambda: _dies_before(commit, "_commit_prepared_gen"),
-    "after-decide": lambda: _dies_before(commit, "_finish_gen"),
-    "host-called": lambda: _dies_before(_Vault, "begins"),
-    "host-promised": lambda: _dies_after(journal.JournalBranch, "prepare"),
-    "host-told": lambda: _dies_before(Vault, "commit"),
-    "host-finished": lambda: _dies_after(journal.JournalResource, "deliver_outcome"),
+    "before-prepare": lambda: None,  # `Initiator.transfer` crashes inside the transaction block
+    "after-one-promise": _crash_after_first_prepare,
+    "after-prepare": lambda: _crash_before(commit, "_commit_prepared_gen"),
+    "after-decide": lambda: _crash_before(commit, "_finish_gen"),
+    "host-called": lambda: _crash_before(_Vault, "before_booking"),
+    "host-promised": lambda: _crash_after(journal.JournalBranch, "prepare"),
+    "host-told": lambda: _crash_before(Vault, "commit"),
+    "host-finished": lambda: _crash_after(journal.JournalResource, "deliver_outcome"),
 }
 
 
-def _second_waits_before_prepare() -> None:
-    """Wait once in the second database, between the branch's last query and its PREPARE."""
+def _pause_before_second_prepare() -> None:
+    """Pause once, between the last query and the PREPARE of the branch in the second database."""
     original = PostgreSQLBranch._check_gen
 
     def check(branch: PostgreSQLBranch) -> Any:
         evidence = yield from original(branch)
         if branch.resource.name == "second":
             PostgreSQLBranch._check_gen = original  # type: ignore[method-assign]
-            say("waiting")
+            print_line("waiting")
             sys.stdin.readline()
         return evidence
 
@@ -122,35 +124,35 @@ def _second_waits_before_prepare() -> None:
 
 PAUSES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
-    "before-prepare": _second_waits_before_prepare,
-    "before-decide": lambda: _waits_before(commit, "_decide_body"),  # all have prepared
-    "after-decide": lambda: _waits_before(commit, "_finish_gen"),
-    "before-one-phase": lambda: _waits_before(PostgreSQLBranch, "_commit_unprepared_gen"),
+    "before-prepare": _pause_before_second_prepare,
+    "before-decide": lambda: _pause_before(commit, "_decide_body"),  # all participants have prepared
+    "after-decide": lambda: _pause_before(commit, "_finish_gen"),
+    "before-one-phase": lambda: _pause_before(PostgreSQLBranch, "_commit_unprepared_gen"),
 }
 
 
-def _open(cluster: coordlib.Cluster, name: str, where: Any) -> Any:
-    if isinstance(where, str):
-        return cluster.resource(PostgreSQL(name, where, is_durable=False))
+def _open(cluster: coordlib.Cluster, name: str, address: Any) -> Any:
+    if isinstance(address, str):
+        return cluster.resource(PostgreSQL(name, address, is_durable=False))
     from coordlib.databases.mariadb.resource import MariaDB
 
-    return cluster.resource(MariaDB(name, is_durable=False, **where))
+    return cluster.resource(MariaDB(name, is_durable=False, **address))
 
 
 class Initiator:
-    def __init__(self, cluster: coordlib.Cluster, given: dict[str, Any]) -> None:
+    def __init__(self, cluster: coordlib.Cluster, options: dict[str, Any]) -> None:
         self._cluster = cluster
-        self._databases = {name: _open(cluster, name, where) for name, where in given["databases"].items()}
+        self._databases = {name: _open(cluster, name, address) for name, address in options["databases"].items()}
 
-    def transfer(self, given: dict[str, Any]) -> str:
-        CRASHES[given["crash"]]()
-        PAUSES[given["pause"]]()
+    def transfer(self, options: dict[str, Any]) -> str:
+        CRASHES[options["crash"]]()
+        PAUSES[options["pause"]]()
         gtid = b""
         try:
-            with self._cluster.transaction(timeout=given["timeout"]) as tx:
-                self._book(tx, given)
+            with self._cluster.transaction(timeout=options["timeout"]) as tx:
+                self._book(tx, options)
                 gtid = tx.gtid
-                if given["crash"] == "before-prepare":
+                if options["crash"] == "before-prepare":
                     die()
         except coordlib.TransactionAborted as error:
             return f"aborted {error.reason}"
@@ -158,9 +160,9 @@ class Initiator:
             return f"{type(error).__name__} {gtid.hex()}".strip()
         return "committed"
 
-    def _book(self, tx: coordlib.Transaction, given: dict[str, Any]) -> None:
-        number = given["number"]
-        for place, change in shares(given["places"]).items():
+    def _book(self, tx: coordlib.Transaction, options: dict[str, Any]) -> None:
+        number = options["number"]
+        for place, change in shares(options["places"]).items():
             if place == "map":
                 self._cluster.map("transfers")[number] = change
             elif place == "vault":
@@ -169,22 +171,22 @@ class Initiator:
                 connection = tx.enlist(self._databases[place])
                 cursor = connection.cursor()
                 cursor.execute("INSERT INTO transfers VALUES (%s, %s)", (number, change))
-                if given["does"] == "ignore-error":
+                if options["does"] == "ignore-error":
                     try:
                         cursor.execute("SELECT no_such_column")
                     except psycopg.Error:
                         pass
-        if given["does"] == "fork":
-            self._fork(tx, given["places"])
+        if options["does"] == "fork":
+            self._fork(tx, options["places"])
 
     def _fork(self, tx: coordlib.Transaction, places: list[str]) -> None:
-        """Let a forked child try to use the transaction. All its calls must be refused. It may begin another one."""
+        """Fork, and check that the child cannot use the inherited transaction but can begin its own."""
         child = os.fork()
         if not child:
             code = 1
             try:
                 cluster, database = self._cluster, self._databases[places[0]]
-                tries: list[Callable[[], Any]] = [
+                attempts: list[Callable[[], Any]] = [
                     tx.remaining,
                     tx.commit,
                     lambda: tx.enlist(database),
@@ -192,14 +194,14 @@ class Initiator:
                     lambda: cluster.service("vault").book("x", 1),
                 ]
                 refused = 0
-                for one in tries:
+                for attempt in attempts:
                     try:
-                        one()
+                        attempt()
                     except coordlib.errors.ForkedError:
                         refused += 1
                 with cluster.transaction():
                     cluster.map("children")["k"] = 1
-                code = 0 if refused == len(tries) else 1
+                code = 0 if refused == len(attempts) else 1
             finally:
                 os._exit(code)
         _, status = os.waitpid(child, 0)
@@ -208,27 +210,27 @@ class Initiator:
 
 
 def main() -> None:
-    given = json.loads(sys.stdin.readline())
-    agent.SEARCH_EVERY_MS = agent.SEARCH_AGAIN_MS = given["search_every_ms"]  # type: ignore[misc]
-    # Use only the given endpoints. Those that members have for each other would bypass the proxies.
+    options = json.loads(sys.stdin.readline())
+    agent.SEARCH_EVERY_MS = agent.SEARCH_AGAIN_MS = options["search_every_ms"]  # type: ignore[misc]
+    # Use only the given endpoints, because the ones that the members advertise would bypass the proxies.
     Links.connect_missing = lambda self, endpoints: None  # type: ignore[method-assign]
     with coordlib.connect(
-        given["endpoints"], cluster="bench", secret=given["secret"], session_ttl=given["session_ttl"]
+        options["endpoints"], cluster="bench", secret=options["secret"], session_ttl=options["session_ttl"]
     ) as cluster:
         if sys.argv[1] == "initiator":
-            initiator = Initiator(cluster, given)
-            say("open")
+            initiator = Initiator(cluster, options)
+            print_line("open")
             for line in sys.stdin:
-                say(initiator.transfer(json.loads(line)))
+                print_line(initiator.transfer(json.loads(line)))
             return
-        directory = Path(given["directory"])
+        directory = Path(options["directory"])
         directory.mkdir(exist_ok=True)
         cluster.participant("vault", directory=directory)(_Vault(cluster, str(directory / "vault")))
         cluster.host_services()
-        say("open")
+        print_line("open")
         for line in sys.stdin:
             CRASHES[json.loads(line)["crash"]]()
-            say("armed")
+            print_line("armed")
 
 
 if __name__ == "__main__":

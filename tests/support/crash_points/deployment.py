@@ -1,8 +1,9 @@
-"""The setting of the failure tests: members, databases, a service, and processes that can be killed.
+"""
+The deployment for the recovery tests: members, databases, a service, and application processes that can be killed.
 
-Each transfer writes a row with its number and an amount in each of its places. The amounts sum up to 0. A transfer must
-be in all of its places or in none. `await_end` waits for that, at most as long as
-docs/internals/transaction-protocol.md says, and then checks all transfers so far.
+A transfer writes its number and an amount to several places, each of which is a database, the "vault" service or a map.
+The amounts add up to 0, and the transfer must end up in all of its places or in none. `await_end` waits for that,
+within the bounds given in docs/internals/transaction-protocol.md, and then checks all earlier transfers again.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ __all__ = ["EVERYWHERE", "NOWHERE", "TIMEOUT_SECONDS", "Bounds", "Deployment", "
 ROOT: Final = Path(__file__).resolve().parents[3]
 SESSION_TTL_SECONDS: Final = 4.0
 TIMEOUT_SECONDS: Final = 4.0
-"""Of a transaction whose timeout a test waits for. It and the session must outlast a pause of the machine of 2 s."""
+"""The timeout for transactions that a test lets expire. Like the session TTL, it must outlast a host stall of 2 s."""
 
 SEARCH_EVERY_MS: Final = 500
-"""More often than by default, in all processes here: these tests mostly wait for searches."""
+"""The interval between recovery scans. It is shorter than the default because these tests mostly wait for scans."""
 
 EVERYWHERE: Final = ["first", "second", "vault", "map"]
 NOWHERE: Final[list[str]] = []
@@ -53,20 +54,20 @@ PLACES: Final = ("first", "second", "third", "vault", "map")
 
 class Bounds:
     """
-    The longest times that branches stay prepared, in seconds, as in docs/internals/transaction-protocol.md.
+    Upper bounds, in seconds, on how long a branch stays prepared. See docs/internals/transaction-protocol.md.
 
     Attributes:
-        answer: For any request. One log entry takes milliseconds, but a slow machine may need up to `request_timeout`.
-        decided: After the decision, if the initiator has died.
-        undecided: If the initiator has died before the decision.
-        told: If a living process could not reach a participant at first.
+        answer: The time allowed for one request. It normally takes milliseconds, but may take up to `request_timeout`.
+        decided: The bound if the initiator dies after the decision.
+        undecided: The bound if the initiator dies before the decision.
+        told: The bound if the initiator is alive, but its first attempt to deliver the decision fails.
     """
 
     answer = Timing().request_timeout_ms / 1000
     look = agent.POLL_SECONDS
     search = SEARCH_EVERY_MS / 1000 + look
     ask = service_branches.ASK_EVERY_MS_MAX / 1000 + look
-    detached = mariadb._DETACHED_S + search  # MariaDB: one more search
+    detached = mariadb._DETACHED_S + search  # MariaDB needs one more recovery scan
     decided = max(ask, search + detached) + answer
     undecided = SESSION_TTL_SECONDS + decided
     told = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
@@ -92,11 +93,11 @@ class Process:
         self._process.stdin.flush()
 
     def go_on(self) -> None:
-        """Let it go on from the point where it waits."""
+        """Resume the process from its pause point."""
         self.tell({})
 
     def said(self) -> str:
-        """Return its next line, or "" when it has ended."""
+        """Return the next line that the process prints, or an empty string if it has exited."""
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
@@ -110,7 +111,7 @@ class Process:
         os.kill(self._process.pid, number)
 
     def died(self) -> None:
-        """Wait until it has been killed, by itself or by `kill`."""
+        """Wait for the process to exit, and assert that it died of SIGKILL without printing anything more."""
         assert self.said() == ""
         assert self._process.wait() == -signal.SIGKILL
 
@@ -148,7 +149,7 @@ class _PostgreSQLPlace:
             return cursor.fetchall() if cursor.description else []
 
     def where(self, through: str = "") -> str:
-        """Return the arguments that connect to the database, perhaps through another socket."""
+        """Return the database's DSN. If `through` is given, the DSN points to that proxy socket."""
         dsn = self.server.dsn(self._name)
         return dsn.replace(str(self.server.directory), os.path.dirname(through)) if through else dsn
 
@@ -160,7 +161,7 @@ class _PostgreSQLPlace:
         return [gid for (gid,) in self.execute(sql)]
 
     def end_by_hand(self, verb: str) -> None:
-        """COMMIT or ROLLBACK all prepared transactions, as an administrator."""
+        """COMMIT or ROLLBACK all prepared transactions, as an administrator would."""
         for gid in self.prepared():
             self.execute(f"{verb} PREPARED '{gid}'")
 
@@ -215,13 +216,13 @@ class _MariaDBPlace:
 
 class Deployment:
     """
-    The members, the databases, and the processes of a test. This process has the databases registered.
+    The members, databases and processes of a test. The test process registers the databases, so it can recover them.
 
     Args:
-        mariadb: The server of the third database. Only transfers that name it use it.
+        mariadb: The server for the optional database "third".
         links: Proxies between the processes and the databases. Without them, connections are direct.
-        program: The module of the members' applications. A member then runs on a thread there, so that it can be
-            patched.
+        program: The module that each member process runs. If given, the member runs on a thread of that process, so
+            that the module can patch it.
     """
 
     def __init__(
@@ -267,7 +268,7 @@ class Deployment:
 
     def __exit__(self, *_: object) -> None:
         if self.links is not None:
-            self.links.heal()  # otherwise processes that wait for a cut connection would not end
+            self.links.heal()  # otherwise, processes that are blocked on a cut connection would never exit
         self.cluster.close(timeout=1)
         for resource in self.resources.values():
             resource.close()
@@ -296,7 +297,7 @@ class Deployment:
         return process
 
     def host(self, crash: str = "") -> Process:
-        """Return the service's process, restarted if it had died. It will die at the point `crash`."""
+        """Return the service's host process, restarting it if needed. If `crash` is given, arm that crash point."""
         if self._host is None or self._host.has_ended:
             self._host = self._start("host")
         self._host.ready()
@@ -315,7 +316,7 @@ class Deployment:
         does: str = "",
         timeout: float = 30.0,
     ) -> Process:
-        """Return an initiator that makes this transfer. Its next line is the outcome, or "waiting"."""
+        """Start a transfer and return its initiator, which next prints the outcome, or "waiting" if it pauses."""
         if "vault" in places:
             self.host()
         process = self._idle.pop() if self._idle else self._start("initiator")
@@ -324,17 +325,17 @@ class Deployment:
             {"number": number, "places": places, "crash": crash, "pause": pause, "does": does, "timeout": timeout}
         )
         if crash:
-            self._idle.append(self._start("initiator"))  # starts while the other one dies
+            self._idle.append(self._start("initiator"))  # start the replacement early to save time
         return process
 
     def all_ready(self) -> None:
-        """Wait until all processes have started, before something is killed."""
+        """Wait until all processes have started. Call this before injecting a fault."""
         self.host()
         for process in self._idle:
             process.ready()
 
     def rest(self, process: Process) -> None:
-        """Keep an initiator for the next transfer."""
+        """Return an initiator to the idle pool, so that the next transfer can reuse it."""
         self._idle.append(process)
 
     # -- state
@@ -366,7 +367,7 @@ class Deployment:
         return list(node.run(ask_gen(node, RequestKind.QUERY, body))[0])
 
     def date_ms(self) -> int:
-        """The date that a write gets."""
+        """Write a key, and return the timestamp that the cluster assigned to the write, in milliseconds."""
         dates = self.cluster.map("dates")
         dates["now"] = 0
         (version,) = dates.history("now", limit=1)
@@ -374,7 +375,6 @@ class Deployment:
         return round(version.time.timestamp() * 1000)
 
     def client(self) -> coordlib.Cluster:
-        """Return a new client."""
         endpoints = list(self.fleet.endpoints.values())
         return coordlib.connect(endpoints, cluster="bench", secret=self.fleet.secret)
 
@@ -390,7 +390,7 @@ class Deployment:
         while True:
             yield
             assert time.monotonic() < deadline, f"after {within:.1f} s: {state()}"
-            time.sleep(0.05)  # other processes recover meanwhile
+            time.sleep(0.05)  # recovery runs in the background
 
     def await_end(self, number: str, places: list[str], within: float) -> None:
         """
@@ -401,14 +401,14 @@ class Deployment:
         self.await_ends({number: places}, within)
 
     def await_ends(self, wanted: dict[str, list[str]], within: float) -> None:
-        """See `await_end`, for several transfers."""
+        """Wait like `await_end`, but for several transfers. `wanted` maps each transfer to its expected places."""
         last: list[Any] = [wanted]
         for _ in self._attempts(within, lambda: last):
             books = self.books()
             found = {number: self._found(books, number) for number in wanted}
             for number, places in wanted.items():
                 assert set(found[number]) <= set(places), (
-                    f"{number} is half done, or has ended against the decision: {found}"
+                    f"{number} was committed where it should not have been: {found}"
                 )
             left = [*self.prepared(), *self.pending()]
             if found == wanted and not left:
@@ -418,11 +418,11 @@ class Deployment:
         self.check_books()
 
     def check_books(self) -> None:
-        """Each ended transfer is still in exactly its places, and the sum is 0."""
+        """Assert that each finished transfer is still in exactly its expected places, and that the amounts sum to 0."""
         books = self.books()
         for number, places in self._ended.items():
             changes = {place: rows[number] for place, rows in books.items() if number in rows}
-            assert sorted(changes) == sorted(places), f"{number} was in {places}, and is in {changes}"
+            assert sorted(changes) == sorted(places), f"{number} was in {places}, but is now in {changes}"
         total = sum(
             change
             for rows in books.values()

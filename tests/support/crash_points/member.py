@@ -1,7 +1,8 @@
-"""A member of the cluster that dies at a named point of a decision while it leads, or whose clock jumps.
+"""
+A member process that can crash while it handles a commit decision as leader, or make its clock jump.
 
-This is `tests.support.remote_members.Requests` with two more requests: `arm` sets the point at which it dies, `jump`
-moves its wall clock. When it dies, it prints the state of its log to standard error.
+It extends `tests.support.remote_members.Requests` with two requests: `arm` sets the crash point, and `jump` shifts the
+wall clock. Just before crashing, the member prints its log position to standard error.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ def _die(service: RequestService, moment: str, index: int) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _dies_when_proposed() -> None:
-    """Die after the decision is appended, before it is sent to another member."""
+def _crash_when_proposed() -> None:
+    """Make the leader crash after it appends a decision to its log, but before it replicates the entry."""
     original = RequestService._command
 
     def command(self: RequestService, source: Asker, request: WireRequest, now: int) -> None:
@@ -49,8 +50,8 @@ def _dies_when_proposed() -> None:
     RequestService._command = command  # type: ignore[method-assign]
 
 
-def _dies_when_committed() -> None:
-    """Die after the decision is committed and applied, before the reply is sent."""
+def _crash_when_committed() -> None:
+    """Make the leader crash after a decision is committed and applied, but before it replies."""
     original = RequestService.applied
 
     def applied(self: RequestService, entry: Entry, applied: Applied, now: int) -> None:
@@ -61,9 +62,9 @@ def _dies_when_committed() -> None:
     RequestService.applied = applied  # type: ignore[method-assign]
 
 
-class _Failing(Requests):
+class _FaultRequests(Requests):
     def arm(self, request: dict[str, Any]) -> dict[str, Any]:
-        {"proposed": _dies_when_proposed, "committed": _dies_when_committed}[request["moment"]]()
+        {"proposed": _crash_when_proposed, "committed": _crash_when_committed}[request["moment"]]()
         return {}
 
     def jump(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -73,4 +74,4 @@ class _Failing(Requests):
 
 
 if __name__ == "__main__":
-    _Failing(json.loads(sys.stdin.readline())).serve()
+    _FaultRequests(json.loads(sys.stdin.readline())).serve()

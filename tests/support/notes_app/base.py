@@ -1,9 +1,9 @@
 """
-The application that the differential suite writes once for each framework.
+The shared parts of a small notes application, which the differential tests implement once for each framework.
 
-`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a hook, inserts a note, and then does what
-the action says. `POST /TENANT/look/NAME` only reads, outside of any transaction. Both answer with the state of their
-connection.
+`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a commit hook, inserts a note, and then
+performs the action. `POST /TENANT/look/NAME` only reads, outside any coordlib transaction. Both respond with the state
+of their database connection.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any, Literal
 import httpx
 
 Mode = Literal["own", "caller", "callee"]
-"""Whose transaction a request uses: that of the framework, one that it begins with coordlib, or that of its client."""
+"""Whether a request uses the framework's own transaction, begins a coordlib transaction, or joins its client's."""
 
 TENANTS = ("ada", "bob")
 POOL_SIZE = 2
@@ -43,13 +43,13 @@ class Handled(Exception):
 @dataclass
 class Service:
     """
-    A running application, and what it has seen.
+    A running notes application, and the observations that tests compare.
 
     Attributes:
-        hooks: What its hooks have recorded after a commit.
-        errors: The names of the exceptions that have left its transactions.
-        connections: The server processes on which its statements have run.
-        count_in_use: Returns the number of connections that it has taken from its pool.
+        hooks: The values recorded by commit hooks.
+        errors: The class names of the exceptions that reached the application's error handler.
+        connections: The process ids of the PostgreSQL backends that have served requests.
+        count_in_use: A function that returns the number of connections checked out of the pool.
     """
 
     mode: Mode
@@ -63,19 +63,19 @@ class Service:
     count_in_use: Callable[[], int] = lambda: 0
 
     def answer(self, state: Any, action: str) -> dict[str, str]:
-        """Finish a request whose connection has returned this row for `STATE`."""
+        """Build the response from `state`, a row of the `STATE` query, or raise the error that `action` asks for."""
         process, identity, timeouts = state
         self.connections.add(process)
         if action == "raise":
             raise ZeroDivisionError
         if action == "handled":
             raise Handled
-        # Inside a transaction of coordlib, the timeouts are those of the transaction.
+        # A coordlib transaction sets its own timeouts, so they are only comparable outside one.
         return {"identity": identity, "timeouts": timeouts if action == "look" else ""}
 
 
 class ThreadedWSGI(httpx.AsyncBaseTransport):
-    """A WSGI server whose threads share no context with the client. Only a burst uses more than one of them."""
+    """A WSGI server whose threads share no context with the client. Sequential requests all use the first thread."""
 
     def __init__(self, app: Any) -> None:
         self._inner = httpx.WSGITransport(app)

@@ -1,4 +1,4 @@
-"""The notes in Django. Importing this module configures Django."""
+"""The notes application for Django. Importing this module configures Django."""
 
 from __future__ import annotations
 
@@ -60,9 +60,7 @@ class Router:
 
 
 class Tenants(MiddlewareMixin):  # type: ignore[misc]
-    """
-    It chooses the tenant on the connection, as django-tenants does, and answers exceptions before coordlib sees them.
-    """
+    """Middleware that selects the tenant as django-tenants does, and handles exceptions before coordlib sees them."""
 
     def process_request(self, request: Any) -> None:
         tenant = request.path.split("/")[1]
@@ -104,11 +102,11 @@ def write_atomically(service: Service, action: str, name: str) -> JsonResponse:
 
 
 def view(service: Service, request: Any, tenant: str, action: str, name: str) -> JsonResponse:
-    Note.objects.exists()  # as a check of the login would
+    Note.objects.exists()  # an earlier query, such as an authentication check would make
     if service.mode != "caller":
         return (write_atomically if service.mode == "own" else write)(service, action, name)
     with service.cluster.transaction(timeout=60):
-        service.cluster.map("notes")[name] = True  # so that it commits in two phases
+        service.cluster.map("notes")[name] = True  # a second participant forces a two-phase commit
         return write(service, action, name)
 
 

@@ -1,4 +1,4 @@
-"""The notes in Flask-SQLAlchemy, and in FastAPI with blocking and asynchronous sessions."""
+"""The notes application for Flask-SQLAlchemy, and for FastAPI with sync and async sessions."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def write(session: Session, service: Service, action: str, name: str) -> dict[st
 
     state = session.execute(text(STATE)).one()
     if action != "look":
-        session.add(Audit(name=name))  # only the commit flushes it
+        session.add(Audit(name=name))  # this row is not flushed until the commit
     if action == "deferred":
         session.add(Note(name="twin", number=1))
     return service.answer(state, action)
@@ -87,7 +87,7 @@ def _serve(session: Session, service: Service, action: str, name: str) -> dict[s
     is_caller = service.mode == "caller" and action != "look"
     with service.cluster.transaction(timeout=60) if is_caller else nullcontext(), session.begin():
         if is_caller:
-            service.cluster.map("notes")[name] = True  # so that it commits in two phases
+            service.cluster.map("notes")[name] = True  # a second participant forces a two-phase commit
         return write(session, service, action, name)
 
 
@@ -128,7 +128,7 @@ def _fastapi(service: Service) -> FastAPI:
 
 
 async def start_fastapi(service: Service, scope: Any) -> None:
-    """`scope` says whether the dependency closes its session before or after the response."""
+    """Start the sync FastAPI app. `scope` determines whether the session is closed before or after the response."""
     engine = create_engine(_url(service), **POOL)
     _register(service, engine)
     anyio.to_thread.current_default_thread_limiter().total_tokens = THREADS
