@@ -268,7 +268,7 @@ def test_serve_answers_probes_while_it_waits_for_the_others(tmp_path: Path, cli:
 def test_serve_explains_a_bad_http_address(solo: Members, tmp_path: Path, cli: CommandLine) -> None:
     taken = solo.endpoints["solo"].removeprefix("tcp://")
     for address, words in (("7480", "must look like"), (":70000", "must look like"), (taken, "another address")):
-        assert words in cli.refusal(f"serve --config {config_of(tmp_path)} --http {address}")
+        assert words in cli.refusal(f"serve --config {write_config(tmp_path)} --http {address}")
 
 
 def test_serve_explains_why_it_cannot_start(solo: Members, tmp_path: Path, cli: CommandLine) -> None:

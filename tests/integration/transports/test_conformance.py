@@ -69,6 +69,4 @@ class TestIpc(TestTcp):
         return f"ipc://{self._path}/nobody.sock"
 
     @pytest.mark.skip(reason="an ipc path has one listener with the first key: see coordlib_zmq.listen")
-    def test_a_secret_can_be_changed_one_node_after_the_other(
-        self, acceptor: list[str], dialler: list[str]
-    ) -> None: ...
+    def test_the_secret_can_be_rotated_one_node_at_a_time(self, acceptor: list[str], dialler: list[str]) -> None: ...
