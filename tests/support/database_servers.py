@@ -1,0 +1,28 @@
+"""Temporary database servers. This module imports no database driver, because every test run loads it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import pytest
+
+from coordlib.testing.databases import DatabaseServer, ServerMissing
+
+ServerT = TypeVar("ServerT", bound=DatabaseServer)
+IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
+
+
+@contextlib.contextmanager
+def running(make_server: Callable[[], ServerT]) -> Iterator[ServerT]:
+    """Run a server during the block. If it is not installed, skip the test, or fail it if REQUIRE_DATABASES=1."""
+    try:
+        server = make_server()
+    except ServerMissing as exc:
+        if IS_REQUIRED:
+            pytest.fail(f"REQUIRE_DATABASES=1, but {exc}")
+        pytest.skip(str(exc))
+    with server:
+        yield server
