@@ -1,4 +1,4 @@
-"""The same application works in every kind of server, whatever happens to the processes of that server."""
+"""One application under gunicorn, uvicorn, Celery and Django's runserver, while their workers die or are replaced."""
 
 from __future__ import annotations
 
@@ -80,7 +80,9 @@ app.task(shop.visit, name="visit")
 
 
 class Server:
-    """A server with three workers. It accepts connections from the beginning, and answers them when it can."""
+    """
+    An application server in a subprocess. Its socket is bound in advance, so early requests wait instead of failing.
+    """
 
     def __init__(self, command: str, directory: Path) -> None:
         modules = {"shop": APPLICATION, "started": STARTED, "hosting": HOSTING, "hooks": HOOKS, "tasks": TASKS}
@@ -129,9 +131,9 @@ class Server:
             )
 
     def visit(self, _: int = 0) -> tuple[int, int]:
-        """The number of the visit, and the worker that answered."""
+        """Send one request or task, and return the counter's new value and the process id of the worker."""
         if self._celery:
-            # Celery's worker dies if it finds a message whose file is still empty. So it gets only complete files.
+            # Celery's worker crashes on a message file that is still empty, so move only complete files into the queue.
             with self._sending:
                 result = self._celery.send_task("visit")
                 for path in self._directory.glob("outbox/*"):
@@ -147,16 +149,16 @@ class Server:
         return int(number), int(worker)
 
     def visits(self) -> list[int]:
-        """The numbers of twenty visits at the same time."""
+        """Make twenty visits from eight threads, and return their counter values."""
         with ThreadPoolExecutor(8) as pool:
             return [number for number, _ in pool.map(self.visit, range(20))]
 
     def stop(self) -> None:
-        """Everything ends: the last process closes the output."""
+        """Stop the server and its member, and wait until the last process has closed the output pipe."""
         self.process.terminate()
         assert self.process.wait(20) == 0
         if not has_ended(pid := host_of(self.data_dir)):
-            os.kill(pid, signal.SIGTERM)  # do not wait for other applications
+            os.kill(pid, signal.SIGTERM)  # otherwise the member would wait for another application to attach
         sys.stdout.write(self.process.communicate(timeout=20)[0])
 
 
@@ -180,19 +182,14 @@ def serving(command: str, directory: Path) -> Iterator[Server]:
     ],
     ids=["gunicorn", "uvicorn"],
 )
-def test_a_web_server_loses_nothing_with_its_workers(command: str, tmp_path: Path) -> None:
-    """
-    One worker is killed, then gunicorn replaces all.
-
-    Under uvicorn it is the one that runs the member. gunicorn runs it in the process from which it forks the workers.
-    """
+def test_no_update_is_lost_when_web_workers_are_killed_or_replaced(command: str, tmp_path: Path) -> None:
     with serving(command, tmp_path) as server:
         number, worker = server.visit()
         assert number == 1
         assert sorted(server.visits()) == list(range(2, 22))
         os.kill(worker, signal.SIGKILL)
         assert sorted(server.visits()) == list(range(22, 42))
-        if command.startswith("gunicorn"):  # uvicorn may drop new connections meanwhile
+        if command.startswith("gunicorn"):  # uvicorn may drop new connections during a reload
             server.process.send_signal(signal.SIGHUP)
             assert sorted(server.visits()) == list(range(42, 62))
         server.stop()
@@ -225,7 +222,7 @@ def test_every_worker_hosts_the_services_and_the_main_process_does_not(command: 
 
 @pytest.mark.slow
 def test_celery_may_replace_its_workers(tmp_path: Path) -> None:
-    """After six tasks each: three workers are not enough for twenty."""
+    """Each of the three workers exits after six tasks, so twenty tasks force at least one replacement."""
     command = "celery --app tasks worker --concurrency 3 --max-tasks-per-child 6 --without-mingle"
     with serving(command, tmp_path) as server:
         assert sorted(server.visits()) == list(range(1, 21))
@@ -238,7 +235,7 @@ from django.conf import settings
 from django.core.management import execute_from_command_line
 
 settings.configure(DEBUG=True, ROOT_URLCONF="urls", WSGI_APPLICATION="wsgi.application")
-import shop  # also in the process of the autoreloader, as models are
+import shop  # the autoreloader's process imports this too, as it does models
 execute_from_command_line(sys.argv)
 """
 
@@ -250,7 +247,7 @@ cluster.host_services()
 host, number = map(int, cluster.service("shop").visit().split())
 print("visit", number, host == os.getpid(), flush=True)
 cluster.close()
-os._exit(3 if number == 1 else 0)  # with 3, the autoreloader starts the server again
+os._exit(3 if number == 1 else 0)  # exit status 3 makes the autoreloader restart the server
 """
 
 

@@ -1,4 +1,4 @@
-"""Calls between applications on real sockets: members, clients, and an application beside its member's process."""
+"""Calls between applications over real sockets, from members and from clients."""
 
 from __future__ import annotations
 
@@ -27,34 +27,33 @@ def driver_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> ClientDriver
     return driver
 
 
-def call_gen(target: int, body: bytes, patience_ms: int) -> Generator[Request, bytes, bytes]:
-    return (yield Request(RequestKind.CALL, body, monotonic_ms() + patience_ms, target=target))
+def call_gen(target: int, body: bytes, timeout_ms: int) -> Generator[Request, bytes, bytes]:
+    return (yield Request(RequestKind.CALL, body, monotonic_ms() + timeout_ms, target=target))
 
 
-def ask(cluster: coordlib.Cluster, target: int, body: bytes, patience_ms: int = 10_000) -> bytes:
-    """Call until it is delivered. The way may not be known yet, which is a definite error."""
+def ask(cluster: coordlib.Cluster, target: int, body: bytes, timeout_ms: int = 10_000) -> bytes:
+    """Call the `target` session and return its reply, retrying while no route to it is known yet."""
     end = time.monotonic() + 10
     while True:
         try:
-            return run(cluster._node.driver, call_gen(target, body, patience_ms))
+            return run(cluster._node.driver, call_gen(target, body, timeout_ms))
         except ServiceUnreachable:
             if time.monotonic() > end:
                 raise
 
 
 def serve(cluster: coordlib.Cluster | coordlib.AsyncCluster, name: bytes) -> int:
-    """Take calls and answer them at once. Returns the session to call."""
+    """Answer every call with `name` followed by the call's body. Return the session id that callers should use."""
     driver = driver_of(cluster)
     driver.set_call_handler(lambda inbound: driver.answer(inbound, CallStatus.OK, name + inbound.body))
     return driver.view.session_id
 
 
 def test_members_and_clients_call_each_other(three_members: ThreeMembers) -> None:
-    """All pairs, with bodies up to the limit."""
     with three_members.connect(name="c1") as one, three_members.connect(name="c2") as other:
-        everybody = {name.encode(): node for name, node in [*three_members.nodes.items(), ("c1", one), ("c2", other)]}
-        sessions = {name: serve(cluster, name) for name, cluster in everybody.items()}
-        for cluster in everybody.values():
+        clusters = {name.encode(): node for name, node in [*three_members.nodes.items(), ("c1", one), ("c2", other)]}
+        sessions = {name: serve(cluster, name) for name, cluster in clusters.items()}
+        for cluster in clusters.values():
             for name, session in sessions.items():
                 assert ask(cluster, session, b" hears") == name + b" hears"
         large = bytes(BODY_SIZE_BYTES_MAX - 2)
@@ -64,15 +63,15 @@ def test_members_and_clients_call_each_other(three_members: ThreeMembers) -> Non
 
 
 @pytest.fixture
-def alone() -> Iterator[coordlib.Cluster]:
-    """What a driver does with a call needs no second process, so this one calls itself."""
+def local_cluster() -> Iterator[coordlib.Cluster]:
+    """A local cluster that calls itself, which is enough to test how the driver handles calls."""
     with coordlib.local() as cluster:
         yield cluster
 
 
-def test_any_thread_can_answer_a_call(alone: coordlib.Cluster) -> None:
+def test_any_thread_can_answer_a_call(local_cluster: coordlib.Cluster) -> None:
     """An invalid answer raises in the thread that gives it, and the call still waits for a valid one."""
-    driver = driver_of(alone)
+    driver = driver_of(local_cluster)
     refused: list[UsageError] = []
 
     def work(inbound: InboundCall) -> None:
@@ -91,20 +90,19 @@ def test_any_thread_can_answer_a_call(alone: coordlib.Cluster) -> None:
 
         driver.set_call_handler(hand_over)
         with pytest.raises(Overloaded, match="no room for too much"):
-            ask(alone, driver.view.session_id, b"too much")
+            ask(local_cluster, driver.view.session_id, b"too much")
     assert len(refused) == 1
 
 
-def test_closing_a_node_ends_its_calls(alone: coordlib.Cluster) -> None:
-    """A pending call may have been delivered. A later answer is dropped."""
+def test_closing_a_node_fails_its_pending_calls_and_ignores_late_answers(local_cluster: coordlib.Cluster) -> None:
     kept: queue.SimpleQueue[InboundCall] = queue.SimpleQueue()
-    driver = driver_of(alone)
+    driver = driver_of(local_cluster)
     driver.set_call_handler(kept.put)
     session = driver.view.session_id
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(ask, alone, session, b"to itself")
+        waiting = pool.submit(ask, local_cluster, session, b"to itself")
         inbound = kept.get(timeout=10)
-        alone.close(timeout=1)
+        local_cluster.close(timeout=1)
         with pytest.raises(CallLost):
             waiting.result(timeout=10)
     driver.answer(inbound, CallStatus.OK, b"")
@@ -113,7 +111,7 @@ def test_closing_a_node_ends_its_calls(alone: coordlib.Cluster) -> None:
 
 
 def test_a_handler_takes_effect_before_the_calls_that_are_submitted_after_it() -> None:
-    """A busy application can do both before the node thread runs again."""
+    """A busy application can set a handler and submit a call before the node's thread runs again."""
     with coordlib.local() as cluster:
         driver, ended = driver_of(cluster), threading.Event()
         call = Request(RequestKind.CALL, b"!", monotonic_ms() + 30_000, target=driver.view.session_id)
@@ -124,7 +122,7 @@ def test_a_handler_takes_effect_before_the_calls_that_are_submitted_after_it() -
             driver.submit(call)
 
         unreachable = Request(RequestKind.CALL, b"", deadline_ms=0)
-        unreachable.wake = serve_and_call  # runs in the node thread, at the end of a turn
+        unreachable.wake = serve_and_call  # runs on the node's thread, at the end of a loop iteration
         driver.submit(unreachable)
         ended.wait()
     assert (call.reply, call.error) == (b"me!", None)

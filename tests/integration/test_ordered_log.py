@@ -24,7 +24,7 @@ from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 
 
 class RealEtcd(SimulatedEtcd):
-    """Real servers for simulated members. Leases end in simulated time, so a slow machine changes nothing."""
+    """Real etcd servers for simulated members. Leases expire in simulated time, so the host's speed does not matter."""
 
     def __init__(self, world: World, connect: Callable[[], EtcdClient]) -> None:
         super().__init__(world)
@@ -55,14 +55,14 @@ class RealEtcd(SimulatedEtcd):
         client.send(watch, lambda reply: self._changes.append((process, number, reply)))
 
 
-class Tap:
-    """Stands between a group and its log, and takes out the reads of the test."""
+class ReadInterceptor:
+    """A proxy for a member's log that intercepts the test's own reads, so that the member never sees them."""
 
     def __init__(self, log: OrderedLog, reads: dict[str, int | None]) -> None:
         vars(self).update(log=log, reads=reads)
 
     def __getattr__(self, name: str) -> Any:
-        """First note the index of each confirmed read, and None for each failed one."""
+        """Record each finished test read (its index, or None if it failed), and then delegate to the log."""
         log = self.log
         ended = [*log.confirmed, *((read, None) for read in log.failed)]
         self.reads.update((read, index) for read, index in ended if isinstance(read, str))
@@ -75,7 +75,7 @@ class Tap:
 
 
 class Members:
-    """Three members, and the entries that each has read."""
+    """Three simulated members, and the entries that each has applied."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -90,11 +90,11 @@ class Members:
         others = len(self.world.up_members) - 1
         self.until(lambda: all(k.has_usable_leader and len(k.reachable_members()) == others for k in kernels))
         for kernel in kernels:
-            kernel.group.log = Tap(kernel.log, self.reads)
+            kernel.group.log = ReadInterceptor(kernel.log, self.reads)
 
     @property
     def log(self) -> OrderedLog:
-        """Of the newest leader."""
+        """The log of the most recently elected leader."""
         assert self.world.leader is not None
         return self.world.leader.kernel.log
 
@@ -104,7 +104,9 @@ class Members:
         assert self.world.run(20_000, condition)
 
     def depose(self) -> None:
-        """Pause the leader until another one has committed an entry. It has not heard of that when this returns."""
+        """
+        Pause the leader until a successor has committed an entry. On return, the old leader still believes it leads.
+        """
         old = self.world.leader
         assert old is not None
         old.pause()
@@ -187,7 +189,7 @@ def test_a_successor_has_all_entries_of_the_leader_that_handed_over(members: Mem
     assert set(proposed) < set(members.entries[old.leader])
 
 
-def test_committed_entries_outlive_all_members(members: Members) -> None:
+def test_committed_entries_survive_a_crash_of_all_members(members: Members) -> None:
     proposed = commit(members, 5)
     for member in members.world.up_members:
         member.crash()

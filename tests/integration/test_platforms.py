@@ -1,4 +1,4 @@
-"""Real programs on an imitated macOS and an imitated Windows, and the proof that a process has ended."""
+"""Real programs under imitations of macOS and Windows, and the detection of processes that have exited."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def use(cluster):
     assert cluster.ids().mint() > 0 and coordlib.ids.uuid7()
     print("threads", stock["a"])
 
-async def use_async(handle):
-    async with handle as cluster:
+async def use_async(unstarted):
+    async with unstarted as cluster:
         stock = cluster.map("stock")
         async with cluster.lock("x"), cluster.transaction():
             await stock.put("a", 2)
@@ -49,7 +49,7 @@ async def use_async(handle):
 
 
 def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
-    """Run Python, and return its output. The imitation also holds for the programs that it starts."""
+    """Run Python under an imitation of `platform`, which its subprocesses inherit, and return its output."""
     (folder / "sitecustomize.py").write_text(f"from tests.support.imitation import imitate; imitate({platform!r})")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
     environment.update({f"COORDLIB_{name.upper()}": value for name, value in settings.items()})
@@ -83,8 +83,7 @@ def test_a_local_cluster_works(platform: str, tmp_path: Path) -> None:
 
 
 @BOTH
-def test_a_client_works(platform: str, tmp_path: Path) -> None:
-    """The member runs on Linux."""
+def test_a_client_works_with_a_member_on_linux(platform: str, tmp_path: Path) -> None:
     port = free_port()
     code = f"""
 options = dict(cluster="shop", endpoints=["tcp://localhost:{port}"], secret={SECRET!r})
@@ -117,7 +116,7 @@ def test_sim(coordlib_sim):
 
 @BOTH
 def test_the_watchdog_shuts_down_only_the_watched_socket(platform: str, tmp_path: Path) -> None:
-    """There, sockets have no inode."""
+    """On macOS and Windows, the watchdog cannot identify a socket by its inode."""
     code = """
 import socket
 from coordlib.databases import watchdog
@@ -132,7 +131,7 @@ with socket.create_server(("127.0.0.1", 0)) as server:
     assert run(platform, tmp_path, "-c", code) == "b'' 1\n"
 
 
-def test_windows_refuses_a_member_in_words(tmp_path: Path) -> None:
+def test_windows_refuses_to_run_a_member_with_a_clear_error(tmp_path: Path) -> None:
     code = """
 import coordlib
 try:
@@ -144,7 +143,7 @@ except coordlib.ConfigError as error:
 
 
 def test_a_member_on_macos_works_with_a_long_data_dir(tmp_path: Path) -> None:
-    """A forked worker reaches it, and keeps its own sockets. Every sync is F_FULLFSYNC."""
+    """A forked worker must also be able to reach the member, and must keep the application's own sockets."""
     code = """
 import os, socket, sys
 with coordlib.Cluster.from_env() as cluster, socket.create_server(("127.0.0.1", 0)) as server:
@@ -160,7 +159,7 @@ with coordlib.Cluster.from_env() as cluster, socket.create_server(("127.0.0.1", 
     assert run("darwin", tmp_path, "-c", USE + code, **settings) == "threads 1\nworker 1 127.0.0.1\n"
 
 
-def test_a_short_path_of_a_socket_ends_with_its_use(tmp_path: Path) -> None:
+def test_the_short_link_to_a_socket_is_removed_after_use(tmp_path: Path) -> None:
     code = """
 import contextlib, os
 from coordlib import system
@@ -173,7 +172,7 @@ print(os.path.lexists(link))
     assert run("darwin", tmp_path, "-c", code) == "True\nFalse\n"
 
 
-def test_the_doctor_measures_the_disk_of_macos(tmp_path: Path) -> None:
+def test_doctor_measures_the_disk_on_macos(tmp_path: Path) -> None:
     output = run("darwin", tmp_path, "-m", "coordlib.cli", "doctor", **member_settings(tmp_path / "a"))
     assert "ms (median)" in output
 
@@ -185,7 +184,7 @@ Child = subprocess.Popen[bytes]
 
 @pytest.fixture
 def child() -> Iterator[Child]:
-    """It closes all its descriptors when it has read a line, and waits."""
+    """A child process that reads one line, closes all its descriptors, and then waits for a signal."""
     code = "import os, signal; input(); os.closerange(0, 1024); signal.pause()"
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         yield process
@@ -233,8 +232,8 @@ def test_the_end_of_a_process_is_reported_once(child: Child, watcher: ProcessWat
     assert not watcher and watcher.ended() == []
 
 
-def test_a_zombie_has_ended_as_far_as_a_pidfd_tells(child: Child, watcher: ProcessWatcher) -> None:
-    """Without a pidfd, the proof comes when its parent has waited for it."""
+def test_a_zombie_counts_as_ended_only_with_a_pidfd(child: Child, watcher: ProcessWatcher) -> None:
+    """Without a pidfd, the exit is detected only after the parent has reaped the process."""
     identity = identify_process(child.pid)
     watcher.watch(identity)
     has_pidfd = bool(watcher._by_descriptor)

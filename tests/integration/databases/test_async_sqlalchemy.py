@@ -44,7 +44,7 @@ class Row(Base):
 
 @pytest.fixture(params=["psycopg", "asyncpg"])
 def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
-    """Run a scenario with an engine that has these options. Return the committed rows."""
+    """Return a function that runs a scenario with the given engine options and returns the committed row names."""
 
     async def main(scenario: Scenario, options: dict[str, Any]) -> None:
         engine = create_async_engine(postgres.url.replace("psycopg", request.param), **options)
@@ -67,7 +67,7 @@ def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
 
 @pytest.mark.parametrize("has_two_phases", [False, True])
 def test_a_decorated_function_uses_the_session_of_its_transaction(run: Run, has_two_phases: bool) -> None:
-    """Its result can be read afterwards. Errors of constraints keep their class, also those of deferred ones."""
+    """Returned objects stay readable after the commit, and even deferred constraints raise `IntegrityError`."""
 
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         @cluster.transactional
@@ -210,15 +210,15 @@ def test_a_cancelled_task_rolls_back(run: Run) -> None:
     assert run(scenario) == []
 
 
-def test_a_block_that_ends_after_its_timeout_raises_no_error_of_the_driver(run: Run) -> None:
-    """A slow callee has used up the time, and the server has closed the idle connection. Nothing is flushed to it."""
+def test_a_block_that_exits_after_its_deadline_raises_transaction_aborted_not_a_driver_error(run: Run) -> None:
+    """After a slow call, the server may have closed the idle connection, so the session must not be flushed."""
 
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         with pytest.raises(TransactionAborted, match="deadline"):
             async with cluster.transaction(timeout=60) as tx:
                 session = await tx.enlist(rows)
                 await session.execute(text("SET LOCAL idle_in_transaction_session_timeout = 1"))
-                session.add(Row(name="a", number=2**40))  # a flush fails even if the server is late
+                session.add(Row(name="a", number=2**40))  # makes a flush fail even if the connection is still open
                 tx._scope.buffer.expires_ms = 0
 
     assert run(scenario) == []
@@ -265,7 +265,7 @@ def test_a_dead_connection_is_discarded_from_the_pool(run: Run, postgres: Postgr
     assert run(scenario, pool_size=1, max_overflow=0) == ["a"]
 
 
-def test_a_column_mints_its_default(run: Run) -> None:
+def test_a_column_default_can_mint_an_id(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         ids = cluster.ids()
         name = Column("name", Text, default=lambda: str(await_only(ids.mint())))

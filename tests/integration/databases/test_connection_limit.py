@@ -64,7 +64,7 @@ def test_a_full_pool_times_out_transactions_but_does_not_delay_recovery(db: Eith
     db.begin(resource).rollback()
 
 
-def test_finishing_has_a_limit_of_its_own(db: Either, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_has_its_own_connection_limit(db: Either, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "_FINISHING_MAX", 2)
     opened: list[object] = []
     resource = db.open(configure=opened.append)
@@ -81,7 +81,7 @@ def test_a_failure_to_connect_frees_the_permit(db: Either) -> None:
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
-def test_a_cancelled_task_passes_its_turn_on(is_granted: bool) -> None:
+def test_a_cancelled_task_passes_its_permit_to_the_next_waiter(is_granted: bool) -> None:
     async def main() -> None:
         limit = ConnectionLimit(1, "full")
         release = await limit.aacquire(60)

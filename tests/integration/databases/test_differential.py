@@ -1,7 +1,7 @@
 """
-The same application with its framework's own transactions and with coordlib's, on a real PostgreSQL server.
+Differential tests: run one application with its framework's own transactions, and then with coordlib's.
 
-Each test compares everything that it has observed. `as_documented` lists the differences that the guides describe.
+Both runs use a real PostgreSQL server and must behave identically, apart from the differences in `as_documented`.
 """
 
 from __future__ import annotations
@@ -49,8 +49,10 @@ APPLICATIONS: dict[str, Callable[[Service], Awaitable[None]]] = {
 @dataclass
 class Observation:
     """
+    Everything that a test compares between two runs of an application.
+
     Attributes:
-        responses: The status and the body for each request, by its name.
+        responses: The status and the body of each response, keyed by the request's name.
         in_use: The number of pooled connections in use after each response, which for a callee is before the outcome.
         connection_count: The number of connections on which the application's statements have run.
     """
@@ -98,7 +100,7 @@ async def burst(client: Client) -> None:
 
 @pytest.fixture(scope="module")
 def admin(postgresql_server: PostgreSQLServer) -> Iterator[psycopg.Connection[Any]]:
-    """The application logs in as a role without privileges, and switches to that of a tenant."""
+    """Create the tenants and the application's unprivileged login role, and yield a superuser connection."""
     with psycopg.connect(postgresql_server.dsn(), autocommit=True) as admin:
         admin.execute("CREATE ROLE notes_web LOGIN")
         for tenant in TENANTS:
@@ -122,12 +124,13 @@ async def observe(admin: psycopg.Connection[Any], application: str, script: Any,
 
 
 def as_documented(own: Observation, application: str, mode: Mode) -> Observation:
-    """Return what should be observed with coordlib."""
+    """Return the observation expected with coordlib, given the one made with the framework's own transactions."""
     if mode == "caller" or not application.startswith("django"):
         return own
     expected = replace(own, responses=dict(own.responses))
     if "deferred" in own.responses:
-        # Django checks deferred constraints at its vote, when its response is ready. Its caller gets the error instead.
+        # A Django callee checks deferred constraints when it votes, after building its response, so the error goes to
+        # the caller instead.
         expected.responses["deferred"] = 200, {"identity": "ada as ada", "timeouts": ""}
         expected.errors = [error for error in own.errors if error != "IntegrityError"]
     return expected
@@ -154,7 +157,7 @@ def test_an_application_behaves_as_with_its_own_transactions(
             as_documented(own, application, mode),
         )
         if script is burst or application == "django-pool":
-            # Which connection serves a request depends on timing, but only those of the pool may be used.
+            # Which connection serves a request depends on timing, but only pooled connections may be used.
             assert found.connection_count <= max(own.connection_count, POOL_SIZE)
             found.connection_count = expected.connection_count
         assert vars(found) == vars(expected), mode

@@ -50,7 +50,7 @@ needs_pool = pytest.mark.skipif(
 
 @pytest.fixture(scope="module", params=["postgresql", "mariadb"])
 def database(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """An entry for DATABASES."""
+    """Configure Django, and return a `DATABASES` entry for the PostgreSQL or MariaDB test server."""
     if not settings.configured:
         settings.configure(LOGGING_CONFIG=None, TIME_ZONE="UTC")
     django.setup()
@@ -72,7 +72,7 @@ def database(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 @pytest.fixture
 def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Register]:
-    """Add an alias with these settings, and register it. Its table is empty."""
+    """Yield a function that adds a database alias, registers it with the cluster, and empties its test table."""
     before, resources = dict(connections.settings), []
 
     def forget(alias: str) -> None:
@@ -115,7 +115,7 @@ def rows() -> list[str]:
 
 
 def in_thread(function: Callable[[], object]) -> Any:
-    """Call it in another thread with a copy of this context, as a web server does."""
+    """Call `function` on another thread with a copy of the current context, as a web server does."""
 
     def call() -> object:
         try:
@@ -128,8 +128,10 @@ def in_thread(function: Callable[[], object]) -> Any:
 
 
 @pytest.mark.parametrize("has_two_phases", [False, True])
-def test_the_orm_takes_part_by_itself(cluster: coordlib.Cluster, register: Register, has_two_phases: bool) -> None:
-    """On the thread's own connection, whether that is open or not. Afterwards it is in autocommit mode again."""
+def test_the_orm_joins_a_transaction_automatically(
+    cluster: coordlib.Cluster, register: Register, has_two_phases: bool
+) -> None:
+    """The ORM uses the thread's usual connection, opening it if needed, and returns to autocommit afterwards."""
     register()
     own = connections["default"]
     own.close()
@@ -148,14 +150,14 @@ def test_the_orm_takes_part_by_itself(cluster: coordlib.Cluster, register: Regis
 
 def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(cluster: coordlib.Cluster, register: Register) -> None:
     register()
-    heard: list[object] = []
+    hook_calls: list[object] = []
 
     def work() -> None:
-        transaction.on_commit(lambda: heard.append((rows(), cluster.map("m")["k"])))
+        transaction.on_commit(lambda: hook_calls.append((rows(), cluster.map("m")["k"])))
         with transaction.atomic():
             add("kept")
         with pytest.raises(IntegrityError), transaction.atomic():
-            transaction.on_commit(lambda: heard.append("undone"))
+            transaction.on_commit(lambda: hook_calls.append("undone"))
             add("undone")
             add("kept")
         with pytest.raises(RuntimeError, match="durable"), transaction.atomic(durable=True):
@@ -167,11 +169,11 @@ def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(cluster: coordlib
     with pytest.raises(TransactionAborted), cluster.transaction() as tx:
         work()
         tx.doom()
-    assert (heard, rows()) == ([], [])
+    assert (hook_calls, rows()) == ([], [])
     with cluster.transaction():
         work()
-        assert heard == []
-    assert heard == [(["kept"], 1)]
+        assert hook_calls == []
+    assert hook_calls == [(["kept"], 1)]
 
 
 def _close() -> None:
@@ -183,20 +185,20 @@ def _ignore_an_error() -> None:
         add("a")
 
 
-@pytest.mark.parametrize("spoil", [_ignore_an_error, lambda: transaction.set_rollback(True), _close])
+@pytest.mark.parametrize("break_transaction", [_ignore_an_error, lambda: transaction.set_rollback(True), _close])
 def test_a_transaction_that_django_would_roll_back_is_aborted(
-    cluster: coordlib.Cluster, register: Register, spoil: Callable[[], None]
+    cluster: coordlib.Cluster, register: Register, break_transaction: Callable[[], None]
 ) -> None:
     register()
     with pytest.raises(TransactionAborted), cluster.transaction():
         add("a")
-        spoil()
+        break_transaction()
     add("later")
     assert rows() == ["later"]
 
 
 @only_postgresql
-def test_a_deferred_constraint_raises_the_error_of_django(cluster: coordlib.Cluster, register: Register) -> None:
+def test_a_deferred_constraint_raises_djangos_integrity_error(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     run("CREATE TABLE IF NOT EXISTS django_deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
     with pytest.raises(IntegrityError), cluster.transaction():
@@ -218,10 +220,8 @@ def test_several_aliases_commit_together(cluster: coordlib.Cluster, register: Re
     assert rows() == ["b", "c"]
 
 
-def test_a_statement_never_runs_on_another_connection_than_that_of_its_thread(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
-    """Only that one has the state of the request, such as its search path."""
+def test_a_statement_runs_only_on_its_own_threads_connection(cluster: coordlib.Cluster, register: Register) -> None:
+    """Only the thread's own connection has the request's state, such as its search path."""
     register()
     with pytest.raises(RuntimeError), connection.cursor() as kept, cluster.transaction():
         kept.execute("INSERT INTO django_row VALUES ('a')")
@@ -252,12 +252,12 @@ def test_independent_work_can_use_a_second_alias_or_come_first(cluster: coordlib
 
 
 def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, register: Register) -> None:
-    """Building a query looks the connection up. Blocks and hooks from before the first statement still count."""
+    """Merely looking up the connection must not open it, but earlier `atomic()` blocks and hooks still apply."""
     register()
     connection.close()
-    heard: list[object] = []
+    hook_calls: list[object] = []
     with cluster.transaction():
-        transaction.on_commit(lambda: heard.append(rows()))
+        transaction.on_commit(lambda: hook_calls.append(rows()))
         with transaction.atomic(savepoint=False):
             assert connection.connection is None
             add("a")
@@ -265,10 +265,10 @@ def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, 
     with cluster.transaction():
         assert connection.vendor
         cluster.map("m")["k"] = 1
-    assert (heard, connection.connection, connection.in_atomic_block) == ([["a"]], None, False)
+    assert (hook_calls, connection.connection, connection.in_atomic_block) == ([["a"]], None, False)
 
 
-def test_a_write_in_a_transaction_of_another_handle_is_refused(register: Register) -> None:
+def test_a_write_in_a_transaction_of_another_cluster_object_is_refused(register: Register) -> None:
     register()
     with coordlib.local() as other, other.transaction():
         with pytest.raises(UsageError, match="COORDLIB_HANDLE"):
@@ -276,7 +276,7 @@ def test_a_write_in_a_transaction_of_another_handle_is_refused(register: Registe
         assert rows() == []
 
 
-def test_a_block_of_atomic_around_the_transaction_is_refused(cluster: coordlib.Cluster, register: Register) -> None:
+def test_an_atomic_block_around_the_transaction_is_refused(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     with transaction.atomic(), pytest.raises(UsageError, match="begin the transaction"), cluster.transaction():
         add("a")
@@ -286,7 +286,7 @@ def test_a_block_of_atomic_around_the_transaction_is_refused(cluster: coordlib.C
 
 
 def serve(view: Callable[[], object]) -> None:
-    """Call a view as Django does, inside the blocks of ATOMIC_REQUESTS."""
+    """Call a view as Django does, inside the `atomic()` blocks that ATOMIC_REQUESTS adds."""
     BaseHandler().make_view_atomic(view)()
 
 
@@ -294,34 +294,34 @@ def serve(view: Callable[[], object]) -> None:
 def test_a_transaction_takes_over_from_atomic_requests(
     cluster: coordlib.Cluster, register: Register, before: str
 ) -> None:
-    """The rest of the request is atomic again, and keeps its own hooks."""
+    """After the coordlib transaction, the rest of the request is atomic again and keeps its own commit hooks."""
     register(ATOMIC_REQUESTS=True)
-    own, heard = connection.connection, []
+    own, hook_calls = connection.connection, []
 
     def view() -> None:
         if before:
             run(before)
-        transaction.on_commit(lambda: heard.append("request"))
+        transaction.on_commit(lambda: hook_calls.append("request"))
         with pytest.raises(TransactionAborted), cluster.transaction() as tx:
             add("aborted")
             tx.doom()
         with cluster.transaction():
             add("committed")
             assert connection.connection is own
-            transaction.on_commit(lambda: heard.append("transaction"))
+            transaction.on_commit(lambda: hook_calls.append("transaction"))
             cluster.map("m")["k"] = 1
         add("undone")
         raise RuntimeError
 
     with pytest.raises(RuntimeError):
         serve(view)
-    assert (rows(), heard, connection.get_autocommit()) == (["committed"], ["transaction"], True)
+    assert (rows(), hook_calls, connection.get_autocommit()) == (["committed"], ["transaction"], True)
 
 
 def test_a_request_that_is_marked_for_rollback_without_a_lookup_aborts_its_transaction(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """This is how Django REST framework handles a ValidationError."""
+    """Django REST framework marks connections for rollback in this way when it handles a ValidationError."""
 
     @cluster.transactional
     def view() -> None:
@@ -357,7 +357,7 @@ def test_the_writes_of_hooks_do_not_depend_on_the_rest_of_an_atomic_request(
     assert connection.get_autocommit()
 
 
-def _write_unseen() -> None:
+def _write_through_the_driver() -> None:
     connection.connection.cursor().execute("INSERT INTO django_row VALUES ('unseen')")
 
 
@@ -366,7 +366,7 @@ def _write_unseen() -> None:
     "before",
     [
         lambda: add("written"),
-        _write_unseen,
+        _write_through_the_driver,
         lambda: run("SELECT name FROM django_row FOR SHARE"),
         lambda: run("SET LOCAL search_path = public"),
         lambda: run("SELECT set_config('shop.tenant', name, true) FROM django_row"),
@@ -386,7 +386,7 @@ def test_a_request_that_has_done_more_than_read_is_not_taken_over(
 
 @only_postgresql
 def test_a_request_with_an_open_cursor_is_not_taken_over(cluster: coordlib.Cluster, register: Register) -> None:
-    """Ending its transaction would close the cursor of `QuerySet.iterator()` halfway through the loop."""
+    """Ending the request's transaction would close the cursor of `QuerySet.iterator()` halfway through the loop."""
 
     def view() -> None:
         with connection.chunked_cursor() as cursor:
@@ -411,7 +411,7 @@ def test_a_query_cache_that_cannot_see_the_transaction_is_refused(
     assert rows() == []
 
 
-def test_a_snapshot_or_a_block_of_the_application_is_not_taken_over(
+def test_a_request_with_a_snapshot_or_its_own_atomic_block_is_not_taken_over(
     cluster: coordlib.Cluster, register: Register, database: dict[str, Any]
 ) -> None:
     level = "repeatable read" if "OPTIONS" in database else psycopg_any.IsolationLevel.REPEATABLE_READ
@@ -471,7 +471,7 @@ async def _enter_async() -> None:
         lambda cluster: async_to_sync(_enter_async)(),
     ],
 )
-def test_a_lock_that_ends_inside_atomic_gives_a_warning(
+def test_releasing_a_lock_inside_atomic_warns(
     cluster: coordlib.Cluster, register: Register, use: Callable[[coordlib.Cluster], object]
 ) -> None:
     register()
@@ -481,7 +481,7 @@ def test_a_lock_that_ends_inside_atomic_gives_a_warning(
 
 
 @only_postgresql
-def test_the_warning_points_at_the_application(cluster: coordlib.Cluster, register: Register) -> None:
+def test_the_lock_warning_points_at_the_applications_code(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     with transaction.atomic(), pytest.warns(RuntimeWarning) as caught:
         _enter(cluster.lock("a"))
@@ -489,7 +489,7 @@ def test_the_warning_points_at_the_application(cluster: coordlib.Cluster, regist
 
 
 @only_postgresql
-def test_the_lock_for_django_is_refused_inside_atomic_and_the_remedies_work(
+def test_the_django_lock_is_refused_inside_atomic_and_the_suggested_fixes_work(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
     resource = register(ATOMIC_REQUESTS=True)
@@ -511,7 +511,7 @@ def test_the_lock_for_django_is_refused_inside_atomic_and_the_remedies_work(
     blocks = django_test.TestCase._enter_atomics()
     _enter(account)
     django_test.TestCase._rollback_atomics(blocks)
-    resource.close()  # it does not depend on the registration
+    resource.close()  # the check must also work without a registered database
     for view in (lambda: _enter(account), account.acquire, in_a_transaction):
         with pytest.raises(UsageError, match="non_atomic_requests"):
             serve(view)
@@ -521,7 +521,7 @@ def test_the_lock_for_django_is_refused_inside_atomic_and_the_remedies_work(
 # --- connections ------------------------------------------------------------------------------------------
 
 
-def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(cluster: coordlib.Cluster, register: Register) -> None:
+def test_a_transaction_inside_a_django_test_case_is_a_savepoint(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     blocks = django_test.TestCase._enter_atomics()
     add("fixture")
@@ -539,7 +539,7 @@ def test_in_a_test_case_of_django_a_transaction_is_a_savepoint(cluster: coordlib
 def test_copy_and_callproc_on_an_earlier_cursor_join_the_transaction(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """Django's `execute_wrappers` do not see these two methods."""
+    """Django's `execute_wrappers` do not see `copy()` and `callproc()`."""
     register()
     is_postgresql = connection.vendor == "postgresql"
     if not is_postgresql:
@@ -571,14 +571,14 @@ def test_a_persistent_connection_is_kept_and_discarded_if_it_was_lost(
     assert connection.connection is first
     (number,) = run("SELECT pg_backend_pid()" if is_postgresql else "SELECT CONNECTION_ID()")
     in_thread(lambda: run("SELECT pg_terminate_backend(%s, 60000)" if is_postgresql else "KILL %s", number))
-    with pytest.raises(OperationalError):  # a new one would lack the state of the request
+    with pytest.raises(OperationalError):  # a new connection would lack the request's state
         cluster.transactional(add)("lost")
     cluster.transactional(add)("b")
     assert rows() == ["a", "b"]
 
 
 @pytest.mark.slow
-def test_connecting_to_a_server_that_never_answers_ends(
+def test_connecting_to_a_server_that_never_answers_times_out(
     cluster: coordlib.Cluster, register: Register, silent_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     register()
@@ -593,7 +593,7 @@ def test_connecting_to_a_server_that_never_answers_ends(
 @pytest.mark.slow
 @only_postgresql
 @pytest.mark.parametrize("has_pool", [False, pytest.param(True, marks=needs_pool)])
-def test_the_health_check_of_a_frozen_connection_ends(
+def test_the_health_check_of_a_frozen_connection_times_out(
     cluster: coordlib.Cluster, register: Register, has_pool: bool
 ) -> None:
     options = {"OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}} if has_pool else {"CONN_MAX_AGE": None}
@@ -608,7 +608,7 @@ def test_the_health_check_of_a_frozen_connection_ends(
     assert rows() == ["a"]
 
 
-def test_setting_up_a_new_connection_ends_if_the_server_stops_answering(
+def test_setting_up_a_new_connection_times_out_if_the_server_stops_answering(
     cluster: coordlib.Cluster, register: Register, clock: Clock
 ) -> None:
     def hang(**_: object) -> None:
@@ -625,7 +625,7 @@ def test_setting_up_a_new_connection_ends_if_the_server_stops_answering(
         connection_created.disconnect(hang)
 
 
-def test_a_statement_ends_at_the_deadline(cluster: coordlib.Cluster, register: Register) -> None:
+def test_a_statement_is_cancelled_at_the_deadline(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     with pytest.raises((OperationalError, TransactionAborted)), cluster.transaction(timeout=0.2):
         run(f"SELECT {'pg_sleep' if connection.vendor == 'postgresql' else 'SLEEP'}(600)")
@@ -683,11 +683,11 @@ def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, r
 @pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
 def test_a_coroutine_uses_the_orm_and_its_hooks_through_sync_to_async(register: Register, kind: Any) -> None:
     register().close()
-    heard: list[object] = []
+    hook_calls: list[object] = []
 
     def work() -> None:
         add("a")
-        transaction.on_commit(lambda: heard.append((rows(), threading.current_thread())))
+        transaction.on_commit(lambda: hook_calls.append((rows(), threading.current_thread())))
 
     async def view() -> None:
         cluster = kind.local()
@@ -704,7 +704,7 @@ def test_a_coroutine_uses_the_orm_and_its_hooks_through_sync_to_async(register: 
             await (cluster.close() or asyncio.sleep(0))
 
     async_to_sync(view)()
-    assert heard == [(["a"], threading.current_thread())]
+    assert hook_calls == [(["a"], threading.current_thread())]
 
 
 def test_an_interrupted_commit_does_not_keep_the_connection(
@@ -731,7 +731,7 @@ def test_a_database_that_cannot_prepare_is_refused_in_a_transaction(
         {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
     )["default"]
     with contextlib.closing(cluster.resource(Django(alias="notes"))) as notes:
-        assert notes.name == "notes::memory:"  # it has no HOST and no PORT
+        assert notes.name == "notes::memory:"  # SQLite has no HOST or PORT
         with pytest.raises(ConfigError, match="COORDLIB_DATABASES"), cluster.transaction():
             run("SELECT 1", alias="notes")
         with pytest.raises(UsageError, match="registered already"):
@@ -741,10 +741,10 @@ def test_a_database_that_cannot_prepare_is_refused_in_a_transaction(
 
 
 def _reserve(request: Any) -> HttpResponse:
-    """A view, as ATOMIC_REQUESTS runs it."""
+    """Insert a row inside `atomic()`, like a view under ATOMIC_REQUESTS."""
     with transaction.atomic():
         add(request.GET["name"])
-        transaction.on_commit(lambda: request.heard.append(rows()))
+        transaction.on_commit(lambda: request.hook_calls.append(rows()))
     return HttpResponse()
 
 
@@ -752,9 +752,9 @@ def _reserve(request: Any) -> HttpResponse:
 def test_the_middleware_lets_the_orm_take_part(
     cluster: coordlib.Cluster, register: Register, max_age: int | None
 ) -> None:
-    """The thread serves other requests while its branches are prepared."""
+    """One thread serves both requests, so it must remain usable while its first branch is prepared."""
     register(CONN_MAX_AGE=max_age).close()
-    heard: list[object] = []
+    hook_calls: list[object] = []
     with coordlib.local() as other:
         databases = {"default": {"name": "rows", "is_durable": False}}
         with django_test.override_settings(COORDLIB_HANDLE=other, COORDLIB_DATABASES=databases):
@@ -763,7 +763,7 @@ def test_the_middleware_lets_the_orm_take_part(
 
         def serve(name: str, header: str) -> str:
             request = django_test.RequestFactory().get("/", {"name": name}, headers={HEADER: header})
-            request.heard = heard
+            request.hook_calls = hook_calls
             response = middleware(request)
             close_old_connections()
             assert name not in rows()
@@ -780,15 +780,15 @@ def test_the_middleware_lets_the_orm_take_part(
             with other.transaction(), independent_calls():
                 call("a")
                 call("b")
-                assert heard == []
+                assert hook_calls == []
     assert rows() == ["a", "b"]
-    assert len(heard) == 2
+    assert len(hook_calls) == 2
 
 
 def test_a_callee_whose_writes_atomic_requests_rolls_back_votes_no(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """Django also marks the request when the view catches a database error. The response can still be a success."""
+    """Django also marks a request for rollback when the view catches a database error and still reports success."""
 
     def call(work: Callable[[], object]) -> None:
         def get_response(request: object) -> HttpResponse:

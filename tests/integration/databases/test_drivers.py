@@ -158,7 +158,7 @@ def managed_server() -> Iterator[PostgreSQLServer]:
         ("pg_xact_status", Finish.HAZARD),
     ],
 )
-def test_a_server_that_refuses_a_function_commits_but_proves_less(
+def test_a_server_without_a_diagnostic_function_commits_but_reports_more_hazards(
     managed_server: PostgreSQLServer, driver: str, is_missing: bool, function: str, after_rollback: Finish
 ) -> None:
     connect = partial(DRIVERS[driver].connect, managed_server.dsn(user="shop"))

@@ -41,8 +41,8 @@ GALERA = Path("/usr/lib/galera/libgalera_smm.so")
         ("INSERT INTO item SELECT 'b' FROM item", Vote.YES),
     ],
 )
-def test_a_branch_that_only_read_ends_with_its_vote(maria: Maria, statement: str, vote: Vote) -> None:
-    """The server's counters of written rows tell it, not the statements."""
+def test_a_branch_votes_read_only_if_it_changed_no_rows(maria: Maria, statement: str, vote: Vote) -> None:
+    """The vote depends on the server's counters of written rows, not on the text of the statements."""
     sql(maria.look, "INSERT INTO item VALUES ('z')")
     branch = maria.begin()
     sql(branch.connection, statement)
@@ -51,8 +51,7 @@ def test_a_branch_that_only_read_ends_with_its_vote(maria: Maria, statement: str
     branch.rollback()
 
 
-def test_a_rollback_to_an_earlier_savepoint_clears_an_error(maria: Maria) -> None:
-    """A savepoint from after the error does not."""
+def test_only_a_rollback_to_a_savepoint_from_before_an_error_clears_it(maria: Maria) -> None:
     branch = maria.begin()
     connection = branch.connection
     for text in ("SAVEPOINT early", "INSERT INTO item VALUES ('a')"):
@@ -82,8 +81,7 @@ def test_an_error_while_an_unbuffered_cursor_fetches_rows_fails_the_branch(maria
 
 
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "CREATE TABLE t (i INT)", "BEGIN"])
-def test_the_server_refuses_statements_that_end_the_transaction(maria: Maria, statement: str) -> None:
-    """This counts as an error, so the branch votes NO."""
+def test_a_statement_that_would_end_the_transaction_fails_the_branch(maria: Maria, statement: str) -> None:
     branch = maria.written()
     with pytest.raises(pymysql.OperationalError, match=r"XAER_RMFAIL.*: leave BEGIN, COMMIT and ROLLBACK to the block"):
         sql(branch.connection, statement)
@@ -93,7 +91,7 @@ def test_the_server_refuses_statements_that_end_the_transaction(maria: Maria, st
 
 
 def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
-    """The error counts as a conflict: the transaction may succeed the next time."""
+    """A deadlock counts as a conflict, because the transaction may succeed when it is retried."""
     sql(maria.look, "INSERT INTO item VALUES ('a'), ('b')")
     branches = [maria.begin(), maria.begin()]
     errors: dict[int, pymysql.MySQLError] = {}
@@ -125,7 +123,6 @@ def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
 
 
 def test_timeouts_are_only_shortened_and_then_restored(maria: Maria) -> None:
-    """Shorter ones of the application stay, and so do its connection's other settings."""
     question = (
         "SELECT @@innodb_lock_wait_timeout AS a, @@lock_wait_timeout AS b, @@max_statement_time AS c, "
         "@@wait_timeout AS d"
@@ -148,7 +145,7 @@ def test_timeouts_are_only_shortened_and_then_restored(maria: Maria) -> None:
 
 
 def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
-    """The server answers "unknown XID" for it, as for an ended one."""
+    """MariaDB answers "unknown XID" both for a finished branch and for one that is still attached to a connection."""
     branch = maria.written()
     branch.prepare()
     (found,) = maria.resource.prepared()
@@ -156,18 +153,14 @@ def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
     for commit in (True, False):
         with pytest.raises(ResourceBusy):
             maria.resource.finish(found, commit)
-    assert searching.open  # for the next branch of the search
+    assert searching.open  # recovery keeps its connection for the next branch
     branch.commit()
     assert maria.resource.finish(found, True) is Finish.ALREADY
     assert maria.resource.finish(found, False) is Finish.HEURISTIC_COMMIT
 
 
 def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
-    """
-    The server may answer OK without committing, while the branch's connection closes.
-
-    Then the row is still locked.
-    """
+    """While a branch's connection is closing, MariaDB may answer OK without committing, leaving the marker locked."""
     branch = maria.written()
     branch.prepare()
     (found,) = maria.resource.prepared()
@@ -182,7 +175,7 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
 
 
 def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria) -> None:
-    """The server ends the session, so that others can finish the branch. The process itself then finds it finished."""
+    """MariaDB closes the idle session so that another process can finish the branch. The owner finds it finished."""
     branch = maria.written()
     branch.prepare()
     elsewhere = maria.open()
@@ -190,7 +183,7 @@ def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria
     with pytest.raises(ResourceBusy):
         elsewhere.finish(found, True)
     assert sql(branch.connection, "SELECT @@wait_timeout") == [(30,)]
-    sql(branch.connection, "SET wait_timeout = 1")  # the time passes
+    sql(branch.connection, "SET wait_timeout = 1")  # simulate the timeout expiring
     assert when_free(lambda: elsewhere.finish(found, True)) is Finish.DONE
     assert maria.rows() == ["a"]
     with pytest.raises(pymysql.OperationalError):
@@ -198,7 +191,7 @@ def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria
     branch.commit()
 
 
-def test_recovery_ignores_transactions_of_people(maria: Maria) -> None:
+def test_recovery_ignores_xa_transactions_that_coordlib_did_not_create(maria: Maria) -> None:
     for xid in ("'mine','',7", "X'FF00',X'FF',1129271876", "'0123','4567',1129271876"):
         with maria.connect(autocommit=True) as own:
             sql(own, f"XA START {xid}")
@@ -211,7 +204,7 @@ def test_recovery_ignores_transactions_of_people(maria: Maria) -> None:
 
 @pytest.mark.parametrize("verb", ["COMMIT", "ROLLBACK"])
 def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(maria: Maria, verb: str) -> None:
-    """Somebody ends it by hand."""
+    """Without marker rows, coordlib cannot tell whether an administrator committed the branch or rolled it back."""
     bare = maria.open(has_markers=False)
     branch = maria.written("a", bare)
     branch.prepare()
@@ -226,7 +219,7 @@ def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(m
 
 
 def test_old_markers_are_pruned(maria: Maria) -> None:
-    """After a week a missing marker no longer means "rolled back", but a hazard."""
+    """Markers are pruned after a week, so for older branches a missing marker means a hazard, not a rollback."""
     orders = maria.open()
     orders.prepared()  # the first use creates the table
     sql(maria.look, f"DELETE FROM {MARKER_TABLE}")
@@ -270,7 +263,7 @@ def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(ma
     assert maria.rows() == ["a"]
 
 
-def test_without_markers_a_lost_prepare_is_no_hazard(maria: Maria) -> None:
+def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:
     branch = maria.written("a", maria.open(has_markers=False))
     maria.cut(branch, "prepare", is_done=False)
     with pytest.raises(pymysql.OperationalError):
@@ -279,7 +272,7 @@ def test_without_markers_a_lost_prepare_is_no_hazard(maria: Maria) -> None:
 
 
 def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
-    """The server was the primary when the resource checked it."""
+    """The server passes the resource's initial check as a primary, and is demoted afterwards."""
     assert maria.resource.prepared() == []
     sql(maria.look, "SET GLOBAL read_only = ON")
     try:
@@ -291,7 +284,7 @@ def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
 
 def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery_looks(maria: Maria) -> None:
     sql(maria.look, "CREATE DATABASE IF NOT EXISTS tenant")
-    assert maria.open("tenant", database="tenant").prepared() == []  # it has a marker table, too
+    assert maria.open("tenant", database="tenant").prepared() == []  # creates a marker table there too
     branch = maria.written()
     sql(branch.connection, "USE tenant")
     branch.prepare()
@@ -311,26 +304,22 @@ def test_pruning_does_not_wait_for_the_marker_of_a_prepared_branch(maria: Maria)
     sql(maria.look, "DELETE FROM coordlib_tx")
 
 
-def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clock) -> None:
-    """
-    Neither in a statement, nor in the vote, nor in the commit. An unprepared branch rolls back when the server goes
-    on.
-    """
-    asking, voting, promised = (maria.written(name) for name in "abc")
-    assert promised.prepare() is Vote.YES
+def test_a_hung_server_blocks_neither_statements_nor_votes_nor_commits(maria: Maria, clock: Clock) -> None:
+    querying, voting, prepared_branch = (maria.written(name) for name in "abc")
+    assert prepared_branch.prepare() is Vote.YES
     with stopped(maria.server.pid, clock):
         with pytest.raises(pymysql.OperationalError):
-            asking.connection.cursor().execute("SELECT 1")
-        asking.rollback()
+            querying.connection.cursor().execute("SELECT 1")
+        querying.rollback()
         with pytest.raises(BranchFailed):
             voting.prepare()
         with pytest.raises(pymysql.OperationalError):
-            promised.commit()
-    when_free(promised.commit)
+            prepared_branch.commit()
+    when_free(prepared_branch.commit)
     assert maria.rows() == ["c"]
 
 
-# -- checks at the first use
+# -- checks on first use
 
 
 @pytest.mark.parametrize(
@@ -338,7 +327,7 @@ def test_a_server_that_hangs_does_not_block_its_callers(maria: Maria, clock: Clo
     [("10.4.34-MariaDB", "10.5 or later"), ("8.0.36", "not MySQL"), ("5.5.5-10.3.1-MariaDB-log", "10.5 or later")],
 )
 def test_unsupported_servers_are_refused(maria: Maria, version: str, message: str) -> None:
-    """Before 10.5 a prepared branch was rolled back with its connection."""
+    """Before version 10.5, MariaDB rolled back a prepared branch when its connection closed."""
 
     def connect() -> Any:
         connection = maria.connect()
@@ -358,7 +347,7 @@ def test_unsupported_servers_are_refused(maria: Maria, version: str, message: st
 @pytest.mark.slow
 @pytest.mark.skipif(not GALERA.exists(), reason="Galera is not installed: apt-get install galera-4")
 def test_a_server_with_galera_is_refused() -> None:
-    """It has no XA transactions. Before, every transaction failed."""
+    """Galera does not support XA transactions."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -386,7 +375,6 @@ def test_a_replica_is_refused(maria: Maria) -> None:
 
 
 def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
-    """Each message says what to set or to run, and which argument works without it."""
     with pytest.raises(ConfigError, match="innodb_flush_log_at_trx_commit = 2"):
         maria.open(is_durable=True).prepared()
     with pytest.raises(ConfigError, match="no database selected"):

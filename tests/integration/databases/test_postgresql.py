@@ -29,7 +29,7 @@ def _one(connection: psycopg.Connection[Any], text: str, *parameters: object) ->
 
 
 def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:
-    """The error message recommends this."""
+    """The error message for a failed statement recommends using a savepoint, so that advice must work."""
     branch = postgres.written()
     with pytest.raises(psycopg.errors.UniqueViolation), branch.connection.transaction():
         branch.connection.execute("INSERT INTO item VALUES ('a')")
@@ -39,20 +39,21 @@ def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:
 
 
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK"])
-@pytest.mark.parametrize("goes_on", [True, False])
-def test_a_transaction_that_the_application_ended_votes_no(postgres: Postgres, statement: str, goes_on: bool) -> None:
-    """In SQL nothing can prevent it. The transaction that follows is not taken for the branch."""
+@pytest.mark.parametrize("writes_again", [True, False])
+def test_a_transaction_that_the_application_ended_votes_no(
+    postgres: Postgres, statement: str, writes_again: bool
+) -> None:
+    """coordlib cannot block a COMMIT sent as SQL, but it must not mistake the next transaction for the branch."""
     branch = postgres.written()
     branch.connection.execute(statement)
-    if goes_on:
+    if writes_again:
         branch.connection.execute("INSERT INTO item VALUES ('b')")
     with pytest.raises(BranchFailed, match=r"ended the transaction itself.* committed stays.* [Ll]eave COMMIT"):
         branch.prepare()
     assert postgres.rows() == (["a"] if statement == "COMMIT" else [])
 
 
-def test_the_drivers_commit_is_refused(postgres: Postgres) -> None:
-    """The call fails at once, and the branch goes on."""
+def test_the_drivers_commit_and_rollback_are_refused_without_harming_the_branch(postgres: Postgres) -> None:
     branch = postgres.written()
     for end in (branch.connection.commit, branch.connection.rollback):
         with pytest.raises(psycopg.ProgrammingError):
@@ -72,12 +73,11 @@ def test_a_branch_leaves_the_choice_of_the_isolation_level_to_the_application(po
     branch.commit()
     assert postgres.rows() == ["a"]
     again = postgres.begin()
-    assert again.connection.pgconn is session  # it was given back to the pool
+    assert again.connection.pgconn is session  # the connection was returned to the pool
     again.rollback()
 
 
 def test_temporary_tables_cannot_be_prepared(postgres: Postgres) -> None:
-    """The vote of NO gives the server's reason."""
     branch = postgres.written()
     branch.connection.execute("CREATE TEMPORARY TABLE scratch (i int)")
     with pytest.raises(BranchFailed, match="temporary objects"):
@@ -85,8 +85,7 @@ def test_temporary_tables_cannot_be_prepared(postgres: Postgres) -> None:
     assert postgres.rows() == []
 
 
-def test_only_conflicts_count_as_conflicts(postgres: Postgres) -> None:
-    """A serialization failure may succeed the next time; a constraint does not."""
+def test_a_serialization_failure_is_a_conflict_but_a_constraint_violation_is_not(postgres: Postgres) -> None:
     assert not postgres.resource.is_conflict(psycopg.errors.UniqueViolation("x"))
     assert not postgres.resource.is_conflict(ValueError("x"))
     assert not postgres.resource.is_conflict(BranchFailed("x"))
@@ -95,8 +94,7 @@ def test_only_conflicts_count_as_conflicts(postgres: Postgres) -> None:
     assert postgres.resource.is_conflict(failed)
 
 
-def test_serializable_reads_are_validated_by_the_vote(postgres: Postgres) -> None:
-    """After write skew one of the two branches votes NO, with a conflict as its cause."""
+def test_write_skew_between_serializable_branches_fails_one_vote_with_a_conflict(postgres: Postgres) -> None:
     postgres.look.execute("INSERT INTO item VALUES ('a'), ('b')")
     branches = [postgres.begin(), postgres.begin()]
     for branch in branches:
@@ -111,8 +109,7 @@ def test_serializable_reads_are_validated_by_the_vote(postgres: Postgres) -> Non
     branches[0].commit()
 
 
-def test_a_shorter_statement_timeout_of_the_application_stays(postgres: Postgres) -> None:
-    """The transaction's timeout only shortens it, and only until the transaction ends."""
+def test_the_statement_timeout_is_only_shortened_and_then_restored(postgres: Postgres) -> None:
     branch = postgres.begin()
     connection = branch.connection
     assert connection.execute("SHOW statement_timeout").fetchone() == ("30s",)
@@ -125,19 +122,17 @@ def test_a_shorter_statement_timeout_of_the_application_stays(postgres: Postgres
 
 
 def test_a_stalled_application_loses_its_locks_at_the_timeout(postgres: Postgres) -> None:
-    """The server ends the session, and the branch votes NO."""
     postgres.look.execute("INSERT INTO item VALUES ('a')")
     branch = postgres.begin()
     branch.connection.execute("SELECT * FROM item FOR UPDATE")
     assert _one(branch.connection, "SHOW idle_in_transaction_session_timeout") == "30s"
-    branch.connection.execute("SET LOCAL idle_in_transaction_session_timeout = 50")  # the time passes
+    branch.connection.execute("SET LOCAL idle_in_transaction_session_timeout = 50")  # simulate the timeout expiring
     postgres.look.execute("DELETE FROM item")  # waits until the lock is free
     with pytest.raises(BranchFailed):
         branch.prepare()
 
 
-def test_the_applications_connection_is_given_back(postgres: Postgres) -> None:
-    """It is idle and open, and keeps its settings. Its row factory does not disturb the adapter."""
+def test_the_applications_connection_is_returned_idle_and_with_its_settings(postgres: Postgres) -> None:
     with postgres.connect(row_factory=dict_row) as own:
         for phases in (1, 2):
             branch = postgres.enlist(own)
@@ -153,7 +148,7 @@ def test_the_applications_connection_is_given_back(postgres: Postgres) -> None:
 
 
 def test_the_applications_connection_stays_open_after_a_refused_commit(postgres: Postgres) -> None:
-    """After a conflict, the transaction runs again on the same connection."""
+    """A transaction that is retried after a conflict needs the same connection again."""
     with postgres.connect() as own:
         for _ in range(2):
             branch = postgres.enlist(own)
@@ -171,7 +166,7 @@ def test_a_connection_in_autocommit_mode_cannot_be_enlisted(postgres: Postgres) 
 # -- recovery
 
 
-def test_recovery_ignores_other_databases_and_transactions_of_people(postgres: Postgres) -> None:
+def test_recovery_ignores_other_databases_and_transactions_that_coordlib_did_not_create(postgres: Postgres) -> None:
     for gid in ("a person''s own", "1129271876_x_y", "1129271876__", "7_AAAA_BBBB"):
         with postgres.connect() as own:
             own.execute(INSERT, (gid,))
@@ -193,9 +188,9 @@ def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> N
 @pytest.mark.parametrize(
     ("xid", "timeline", "system", "if_commit", "if_rollback"),
     [
-        # restored to a time before the transaction, whose number is not reached again
+        # restored to a point before the transaction, whose id has not been reached again
         (1 << 40, 0, 0, Finish.HEURISTIC_ROLLBACK, Finish.ALREADY),
-        # restored: another transaction may have the same number
+        # restored onto a new timeline, where another transaction may have the same id
         (0, 1, 0, Finish.HAZARD, Finish.HAZARD),
         # another server
         (0, 0, 1, Finish.HAZARD, Finish.HAZARD),
@@ -204,7 +199,7 @@ def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> N
 def test_evidence_from_before_a_restore_is_not_trusted(
     postgres: Postgres, xid: int, timeline: int, system: int, if_commit: Finish, if_rollback: Finish
 ) -> None:
-    """The server may have given the transaction's number a second time."""
+    """After a restore, PostgreSQL may assign the branch's transaction id to a different transaction."""
     branch = postgres.written()
     branch.prepare()
     branch.commit()
@@ -220,13 +215,13 @@ def test_evidence_from_before_a_restore_is_not_trusted(
             (its_timeline + timeline).to_bytes(4, "big"),
         )
     )
-    told = PreparedBranch(branch.gtid, name._replace(evidence=evidence).pack(), "")
-    assert postgres.resource.finish(told, True) is if_commit
-    assert postgres.resource.finish(told, False) is if_rollback
+    restored_branch = PreparedBranch(branch.gtid, name._replace(evidence=evidence).pack(), "")
+    assert postgres.resource.finish(restored_branch, True) is if_commit
+    assert postgres.resource.finish(restored_branch, False) is if_rollback
 
 
 def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> None:
-    """It is not listed yet, but its transaction is in progress."""
+    """During PREPARE, a branch is not yet in `pg_prepared_xacts`, but its transaction is still in progress."""
     branch = postgres.written()
     xid = _one(branch.connection, "SELECT pg_current_xact_id()::text")
     done = postgres.written("b")
@@ -243,8 +238,8 @@ def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> No
 # -- failures
 
 
-def test_a_reused_transaction_number_is_not_taken_for_a_branch_whose_prepare_was_lost(postgres: Postgres) -> None:
-    """The number had not reached the disk when the server crashed, and another transaction has committed with it."""
+def test_a_reused_transaction_id_is_not_mistaken_for_a_branch_whose_prepare_was_lost(postgres: Postgres) -> None:
+    """If PostgreSQL crashes before a transaction id reaches the disk, another transaction may commit with that id."""
     branch = postgres.written()
     postgres.cut(branch, "prepare", is_done=False)
     with pytest.raises(psycopg.OperationalError):
@@ -252,13 +247,13 @@ def test_a_reused_transaction_number_is_not_taken_for_a_branch_whose_prepare_was
     stranger = postgres.written("stranger")
     stranger.prepare()
     stranger.commit()
-    branch.bqual = stranger.bqual  # which has the number
+    branch.bqual = stranger.bqual  # the bqual contains the transaction id
     branch.rollback()
     assert postgres.rows() == ["stranger"]
 
 
-def test_a_statement_that_fails_just_before_prepare_is_a_no(postgres: Postgres) -> None:
-    """PREPARE alone would roll back and report success."""
+def test_a_statement_that_fails_just_before_prepare_fails_the_vote(postgres: Postgres) -> None:
+    """In a failed transaction, PostgreSQL's PREPARE rolls back without reporting an error."""
     connection = PsycopgConnection((branch := postgres.written()).connection)
     execute = connection.execute
 
@@ -277,7 +272,7 @@ def test_a_statement_that_fails_just_before_prepare_is_a_no(postgres: Postgres) 
 def test_ctrl_c_leaves_a_connection_in_a_known_state(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
-    """The first Ctrl-C cancels the statement and waits for its end. A second one closes the connection."""
+    """The first Ctrl-C cancels the statement and waits for it to stop. A second one closes the connection."""
     wait, left = psycopg_internals._wait, [times]
 
     def interrupted(*arguments: Any) -> None:
@@ -304,7 +299,7 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
 def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server hangs, and the watchdog ends the wait. A commit would retry after the driver's error, and return."""
+    """If the driver's error replaced the KeyboardInterrupt, a commit would retry and the interrupt would be lost."""
     branch, wait = postgres.begin(), psycopg_internals._wait
 
     def interrupted(file: int, *_: object) -> None:
@@ -321,7 +316,7 @@ def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
 
 
 def test_a_commit_whose_answer_was_not_read_is_repeated(postgres: Postgres) -> None:
-    """An interrupt has come between two stages. The branch must connect anew, so it has no stages."""
+    """After an interrupt between sending COMMIT and reading the reply, the branch must commit on a new connection."""
     branch = postgres.written()
     branch.prepare()
     stages = branch.in_stages("commit")
@@ -338,9 +333,7 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """
-    Also one from the pool, which nobody else could close.
-
-    And the application's, whose driver would refuse a rollback.
+    A pooled connection would otherwise leak, and on the application's connection psycopg would refuse to roll back.
     """
 
     def interrupted(*_: object) -> Any:
@@ -373,13 +366,12 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     asyncio.run(work())
 
 
-def test_no_room_for_prepared_transactions_is_a_no(postgres: Postgres) -> None:
-    """At max_prepared_transactions the vote is NO, and names the setting."""
+def test_a_branch_votes_no_when_max_prepared_transactions_is_reached(postgres: Postgres) -> None:
     branches = []
-    most = _one(postgres.look, "SHOW max_prepared_transactions")
-    resource = postgres.open(connections_max=int(most) + 1)
+    limit = _one(postgres.look, "SHOW max_prepared_transactions")
+    resource = postgres.open(connections_max=int(limit) + 1)
     with pytest.raises(BranchFailed, match="maximum number of prepared transactions"):
-        for number in range(int(most) + 1):
+        for number in range(int(limit) + 1):
             branch = postgres.written(str(number), resource)
             branches.append(branch)
             branch.prepare()
@@ -387,37 +379,36 @@ def test_no_room_for_prepared_transactions_is_a_no(postgres: Postgres) -> None:
         branch.rollback()
 
 
-def test_two_processes_finish_the_same_branch_at_once(postgres: Postgres) -> None:
-    """Each gets "done", "done before" or "busy". The branch commits once."""
+def test_concurrent_attempts_to_finish_a_branch_commit_it_exactly_once(postgres: Postgres) -> None:
     for number in range(5):
         branch = postgres.written(str(number))
         branch.prepare()
         (found,) = postgres.resource.prepared()
-        heard: list[object] = []
+        results: list[object] = []
 
-        def finish(found: PreparedBranch = found, heard: list[object] = heard) -> None:
+        def finish(found: PreparedBranch = found, results: list[object] = results) -> None:
             try:
-                heard.append(postgres.resource.finish(found, True))
+                results.append(postgres.resource.finish(found, True))
             except ResourceBusy as busy:
-                heard.append(busy)
+                results.append(busy)
 
         threads = [threading.Thread(target=finish) for _ in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert heard.count(Finish.DONE) == 1
+        assert results.count(Finish.DONE) == 1
         branch.commit()
-        assert all(h in (Finish.DONE, Finish.ALREADY) or isinstance(h, ResourceBusy) for h in heard)
+        assert all(h in (Finish.DONE, Finish.ALREADY) or isinstance(h, ResourceBusy) for h in results)
     assert len(postgres.rows()) == 5
 
 
-# -- checks at the first use
+# -- checks on first use
 
 
-@pytest.mark.usefixtures("postgresql_server")  # skips if there is none
+@pytest.mark.usefixtures("postgresql_server")  # skips the test if PostgreSQL is missing
 def test_a_server_that_cannot_prepare_is_refused() -> None:
-    """This is PostgreSQL's default. The message names the setting."""
+    """PostgreSQL disables prepared transactions by default, so the error must name the setting to change."""
     with PostgreSQLServer(max_prepared_transactions=0) as server:
         resource = opened(PostgreSQL("orders", server.dsn()))
         with pytest.raises(ConfigError, match="max_prepared_transactions = 0"):
@@ -439,26 +430,25 @@ def test_a_resource_needs_a_name_and_must_be_opened_first() -> None:
         PostgreSQL("")
 
 
-def test_another_users_branch_cannot_be_ended(postgres: Postgres) -> None:
-    """Only its owner or a superuser can. The error says so, and the outcome stays open."""
+def test_an_unprivileged_user_cannot_finish_another_users_branch(postgres: Postgres) -> None:
     branch = postgres.written()
     branch.prepare()
     (found,) = postgres.resource.prepared()
     postgres.look.execute("DROP ROLE IF EXISTS clerk")
     postgres.look.execute("CREATE ROLE clerk LOGIN")
-    weak = postgres.open(user="clerk")
-    assert weak.prepared() == [found]
+    unprivileged = postgres.open(user="clerk")
+    assert unprivileged.prepared() == [found]
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
-        weak.finish(found, True)
+        unprivileged.finish(found, True)
     branch.rollback()
     postgres.look.execute("DROP ROLE clerk")
 
 
-def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
-    """PgBouncer may give each transaction another connection of the server, without the statements of the last one."""
+def test_prepared_statements_are_disabled_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PgBouncer may run each transaction on a different server connection, which lacks the prepared statements."""
 
     def prepared(**parameters: Any) -> list[int]:
-        """The number of statements that psycopg has prepared by itself, as it does after some repetitions."""
+        """Count the statements that psycopg prepares automatically on a pooled and on an enlisted connection."""
         resource = postgres.open(**parameters)
         postgres.begin(resource).rollback()  # so that the next branch gets a connection from the pool
         with postgres.connect() as own:
@@ -472,7 +462,7 @@ def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: py
             return counts
 
     assert prepared() == [1, 1]
-    # A pooler answers for the server, with another number.
+    # A pooler reports a process id that differs from the server's.
     monkeypatch.setattr(PsycopgConnection, "backend_pid", property(lambda self: 1))
     assert prepared() == [0, 0]
     assert prepared(prepare_threshold=3) == [1, 1]
@@ -481,9 +471,7 @@ def test_nothing_is_prepared_behind_a_pooler(postgres: Postgres, monkeypatch: py
 # -- asynchronous branches
 
 
-def test_an_asynchronous_branch(postgres: Postgres) -> None:
-    """Two phases, one phase, rollback, read-only, and ignored errors. Connections are pooled."""
-
+def test_async_branches_commit_roll_back_vote_and_reuse_connections(postgres: Postgres) -> None:
     async def scenario() -> None:
         first = await postgres.abegin()
         assert isinstance(first, AsyncBranch)
@@ -524,9 +512,7 @@ def test_an_asynchronous_branch(postgres: Postgres) -> None:
     assert postgres.rows() == ["a", "b", "d"]
 
 
-def test_a_task_is_cancelled_while_it_prepares(postgres: Postgres) -> None:
-    """The branch may be prepared. Rolling back leaves nothing behind."""
-
+def test_a_branch_whose_task_is_cancelled_during_prepare_can_be_rolled_back(postgres: Postgres) -> None:
     async def scenario() -> None:
         branch = await postgres.abegin()
         await branch.connection.execute("INSERT INTO item VALUES ('a')")

@@ -69,8 +69,10 @@ def test_the_view_and_its_mark_change_together(connect: Any) -> None:
 
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
 @pytest.mark.parametrize("is_sql", [False, True])
-def test_a_function_cannot_part_the_view_from_its_mark(connect: Any, verb: str, is_sql: bool) -> None:
-    """It ends the transaction, ignores the error, and goes on. Its batch counts as a whole, or not at all."""
+def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any, verb: str, is_sql: bool) -> None:
+    """
+    Even if a handler tries to end the transaction and ignores the error, its batch must apply fully or not at all.
+    """
     table = f"{verb}_{is_sql}"
     with closing(connect()) as connection:
         connection.cursor().execute(f"CREATE TABLE {table} (number INTEGER)")

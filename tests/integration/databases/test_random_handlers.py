@@ -47,8 +47,7 @@ def end_savepoint(session: Session, method: str) -> None:
         getattr(savepoint, method)()
 
 
-# Each action gets a new id. Different sessions never touch the same row, because a single thread would then wait for
-# itself.
+# Each action gets a new id, so the two sessions never touch the same row. Otherwise the single thread would deadlock.
 ACTIONS: dict[str, Callable[[Session, int], object]] = {
     "add": lambda session, id: session.add(Entry(id=id)),
     "insert": lambda session, id: session.execute(text(f"INSERT INTO entry (id) VALUES ({id})")),
@@ -70,7 +69,8 @@ POSTGRESQL_ACTIONS: dict[str, Callable[[Session, int], object]] = {
     "set in function": lambda session, _: session.execute(text("SELECT random_main.choose_tenant()")),
 }
 FUNCTIONS = """
-CREATE FUNCTION random_main.add_entry(int) RETURNS void LANGUAGE plpgsql AS $$BEGIN INSERT INTO entry VALUES ($1); END$$;
+CREATE FUNCTION random_main.add_entry(int) RETURNS void LANGUAGE plpgsql
+    AS $$BEGIN INSERT INTO entry VALUES ($1); END$$;
 CREATE FUNCTION random_main.choose_tenant() RETURNS text LANGUAGE sql
     AS $$SELECT set_config('search_path', 'random_tenant', true)$$
 """
@@ -139,7 +139,7 @@ class Comparison:
             trace = None
             with suppress(coordlib.UsageError, ZeroDivisionError):
                 async with self._cluster.transaction(timeout=60):
-                    self._cluster.map("m")["k"] = 1  # so that it commits in two phases
+                    self._cluster.map("m")["k"] = 1  # a second participant forces a two-phase commit
                     trace = await greenlet_spawn(handle, _blocking(self._engines[1]), steps)
                     if not commit:
                         raise ZeroDivisionError

@@ -1,4 +1,4 @@
-"""What holds for PostgreSQL and for MariaDB as resources, with real servers. Each has its own module for the rest."""
+"""Behaviour that the PostgreSQL and MariaDB resources share. See also test_postgresql.py and test_mariadb.py."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ LOST = (psycopg.OperationalError, pymysql.OperationalError)
 
 
 def test_the_classes_match_their_protocols(db: Either) -> None:
-    """A blocking branch does not pass for an asynchronous one."""
     resource: Resource = db.resource
     branch: Branch = db.resource.begin(*names(resource))
     assert resource is branch.resource
@@ -36,8 +35,9 @@ def test_the_classes_match_their_protocols(db: Either) -> None:
 
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
-def test_a_branch_is_prepared_and_ended(db: Either, end: str, rows: list[str]) -> None:
-    """It is listed while it is prepared, and invisible until it is committed. Both ends are idempotent."""
+def test_a_prepared_branch_is_listed_and_can_be_committed_or_rolled_back_idempotently(
+    db: Either, end: str, rows: list[str]
+) -> None:
     branch = db.written()
     assert branch.prepare() is Vote.YES
     assert db.rows() == []
@@ -48,8 +48,7 @@ def test_a_branch_is_prepared_and_ended(db: Either, end: str, rows: list[str]) -
         assert db.rows() == rows
 
 
-def test_a_branch_is_rolled_back_before_its_vote(db: Either) -> None:
-    """Its session serves the next branch."""
+def test_a_rollback_before_the_vote_frees_the_connection_for_the_next_branch(db: Either) -> None:
     branch = db.written()
     session = db.session_of(branch.connection)
     branch.rollback()
@@ -60,8 +59,7 @@ def test_a_branch_is_rolled_back_before_its_vote(db: Either) -> None:
     assert db.rows() == ["in time"]
 
 
-def test_some_connections_cannot_be_enlisted(db: Either) -> None:
-    """Those in a transaction, or of another kind."""
+def test_busy_or_unsuitable_connections_cannot_be_enlisted(db: Either) -> None:
     with db.connect() as own:
         sql(own, "SELECT * FROM item")
         with pytest.raises(UsageError, match="in a transaction of its own"):
@@ -75,12 +73,12 @@ def test_some_connections_cannot_be_enlisted(db: Either) -> None:
 
 
 def test_waiting_for_a_lock_ends_at_the_timeout(db: Either) -> None:
-    """This also ends deadlocks between databases. The branch votes NO."""
+    """The timeout also breaks deadlocks that span databases, which no single server can detect."""
     sql(db.look, "INSERT INTO item VALUES ('a')")
     holder = db.begin()
     sql(holder.connection, "DELETE FROM item")
     waiter = db.begin()
-    # Only now does the time run out: with a short timeout, a pause of the machine would end the branch as it begins.
+    # Shorten the timeout only now. If it were short from the start, a stall of the host could fail `begin`.
     if isinstance(db, Postgres):
         assert sql(waiter.connection, "SHOW statement_timeout") == [("30s",)]
         sql(waiter.connection, "SET LOCAL statement_timeout = 50")
@@ -103,8 +101,7 @@ def test_an_idle_connection_that_the_server_closed_is_replaced(db: Either) -> No
     assert db.rows() == ["a"]
 
 
-def test_a_lost_connection_before_the_vote_is_a_no(db: Either) -> None:
-    """The server has rolled the branch back."""
+def test_a_branch_that_loses_its_connection_votes_no(db: Either) -> None:
     branch = db.written()
     db.disconnect(db.session_of(branch.connection))
     with pytest.raises(BranchFailed):
@@ -114,8 +111,8 @@ def test_a_lost_connection_before_the_vote_is_a_no(db: Either) -> None:
 
 
 @pytest.mark.parametrize("step", ["prepare", "commit_one_phase"])
-def test_an_ignored_error_is_a_vote_of_no(db: Either, step: str) -> None:
-    """Otherwise PostgreSQL would roll back but report success, and MariaDB would commit the rest."""
+def test_a_branch_with_an_ignored_error_votes_no(db: Either, step: str) -> None:
+    """After a failed statement, PostgreSQL would roll back but report success, and MariaDB would commit the rest."""
     branch = db.written()
     for name in "ab":
         with contextlib.suppress(psycopg.Error, pymysql.IntegrityError):
@@ -127,8 +124,7 @@ def test_an_ignored_error_is_a_vote_of_no(db: Either, step: str) -> None:
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_the_reply_to_prepare_is_lost(db: Either, is_done: bool) -> None:
-    """The branch may be prepared. Rolling back uses another connection, and leaves nothing behind."""
+def test_a_branch_can_be_rolled_back_after_losing_its_connection_during_prepare(db: Either, is_done: bool) -> None:
     branch = db.written()
     db.cut(branch, "prepare", is_done=is_done)
     with pytest.raises(LOST):
@@ -161,8 +157,7 @@ def test_an_error_while_cleaning_up_does_not_hide_a_commit(
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_the_connection_is_lost_during_commit(db: Either, is_done: bool) -> None:
-    """The second call commits, or finds that the branch has committed."""
+def test_a_commit_can_be_retried_after_losing_its_connection(db: Either, is_done: bool) -> None:
     branch = db.written()
     branch.prepare()
     db.cut(branch, "commit", is_done=is_done)
@@ -173,7 +168,6 @@ def test_the_connection_is_lost_during_commit(db: Either, is_done: bool) -> None
 
 
 def test_a_prepared_branch_survives_a_server_crash(db: Either) -> None:
-    """After the restart it commits over a new connection."""
     branch = db.written()
     assert branch.prepare() is Vote.YES
     db.restart()
@@ -188,7 +182,6 @@ def test_a_prepared_branch_survives_a_server_crash(db: Either) -> None:
 
 
 def test_another_process_finishes_the_branch_of_a_dead_one(db: Either) -> None:
-    """Any process with the resource can. The second time it is told that the branch was finished before."""
     branch = db.written()
     branch.prepare()
     branch.connection.close()
@@ -214,8 +207,9 @@ def test_recovery_finds_only_branches_of_its_cluster_and_resource(db: Either) ->
 @pytest.mark.parametrize(
     ("verb", "heuristic"), [("COMMIT", Finish.HEURISTIC_COMMIT), ("ROLLBACK", Finish.HEURISTIC_ROLLBACK)]
 )
-def test_a_branch_that_was_ended_by_hand(db: Either, verb: str, heuristic: Finish) -> None:
-    """If it ended as decided, nothing is reported. Otherwise it is a heuristic outcome."""
+def test_a_branch_ended_manually_against_the_decision_is_a_heuristic_outcome(
+    db: Either, verb: str, heuristic: Finish
+) -> None:
     branch = db.written()
     branch.prepare()
     (found,) = db.resource.prepared()

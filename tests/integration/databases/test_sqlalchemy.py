@@ -1,7 +1,7 @@
 """
 Ordinary SQLAlchemy code inside transactions, with real PostgreSQL and MariaDB servers.
 
-See also test_sqlalchemy_settings.py, test_async_sqlalchemy.py and differential/test_random_handlers.py.
+See also test_sqlalchemy_settings.py, test_async_sqlalchemy.py and test_random_handlers.py.
 """
 
 from __future__ import annotations
@@ -532,7 +532,7 @@ def test_a_handler_cannot_reconnect_after_losing_its_provisional_commits(app: Ap
 
 @pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "pymysql", "psycopg_async", "asyncpg", "creator", "async_creator"])
-def test_connecting_to_a_server_that_never_answers_ends(silent_port: int, driver: str) -> None:
+def test_connecting_to_a_server_that_never_answers_times_out(silent_port: int, driver: str) -> None:
     address = f"://user@127.0.0.1:{silent_port}/shop"
 
     async def main() -> None:
@@ -551,7 +551,7 @@ def test_connecting_to_a_server_that_never_answers_ends(silent_port: int, driver
 
 
 @pytest.mark.parametrize("db", ["postgres"], indirect=True)
-def test_the_ping_of_a_frozen_connection_ends(cluster: coordlib.Cluster, db: Either) -> None:
+def test_the_ping_of_a_frozen_connection_times_out(cluster: coordlib.Cluster, db: Either) -> None:
     engine = create_engine(db.url, pool_pre_ping=True)
     db.stack.callback(engine.dispose)
     orders = db.register(cluster, SQLAlchemy("orders", engine, is_durable=False, connect_timeout=1))

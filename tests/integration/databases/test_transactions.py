@@ -60,10 +60,9 @@ def insert(connection: Any, name: str) -> None:
     connection.cursor().execute(INSERT, (name,))
 
 
-def test_each_kind_of_transaction_and_its_log_entries(
+def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_entry(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
-    """There is no entry if nothing was written, or if there is only one branch. Otherwise there is one."""
     counters = cluster._coordinator.context.counters
     stock = cluster.map("stock")
     with cluster.transaction() as tx:
@@ -94,7 +93,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     steps: list[str] = []
     execute, caller = PsycopgConnection.execute, threading.current_thread()
 
-    def noted(connection: Any, sql: str) -> Any:
+    def recording_execute(connection: Any, sql: str) -> Any:
         # A new connection is first asked for the server's settings.
         if threading.current_thread() is not caller or "fsync" in sql:
             return (yield from execute(connection, sql))
@@ -109,7 +108,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         else postgres.register(cluster, postgres.make(name))
         for name in "ab"
     ]
-    monkeypatch.setattr(PsycopgConnection, "execute", noted)
+    monkeypatch.setattr(PsycopgConnection, "execute", recording_execute)
     with cluster.transaction(timeout=60) as tx:
         for resource in resources:
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
@@ -125,10 +124,10 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     assert postgres.rows() == ["a", "b"] * writes
 
 
-def test_the_background_does_not_share_a_connection_with_the_application(
+def test_background_cleanup_does_not_share_a_connection_with_the_application(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After an interrupt it is closed. A late rollback would undo the next transaction on it, whose COMMIT succeeds."""
+    """An interrupt must close the connection, or a late rollback could silently undo the next transaction on it."""
     commit, caller = PsycopgConnection.commit, threading.current_thread()
     may_roll_back, rollback = threading.Event(), PostgreSQLBranch.rollback
 
@@ -167,7 +166,7 @@ def test_a_dropped_transaction_shares_no_connection_with_the_application(
 
 
 def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria) -> None:
-    """A late rollback would undo its next transaction."""
+    """The branch must be rolled back before the task continues, or the rollback could undo the task's next writes."""
 
     async def main(own: Any) -> None:
         task, loop, is_cancelled = asyncio.current_task(), asyncio.get_running_loop(), threading.Event()
@@ -200,8 +199,8 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
 
 
 @pytest.fixture
-def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
-    """Interrupts a commit after its votes. The background ends the branches only during the call of the result."""
+def run_cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
+    """Interrupt commits after the votes, and hold back the background cleanup until the yielded function is called."""
     may_finish, has_finished, finish = threading.Event(), threading.Event(), RecoveryAgent._finish
 
     def interrupted(*_: object) -> bytes:
@@ -214,41 +213,41 @@ def go_on(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
         finally:
             has_finished.set()
 
-    def go_on() -> None:
+    def run_cleanup() -> None:
         may_finish.set()
         has_finished.wait()
 
     monkeypatch.setattr("coordlib.txn.commit._decide_body", interrupted)
     monkeypatch.setattr(RecoveryAgent, "_finish", late)
-    yield go_on
+    yield run_cleanup
     may_finish.set()
 
 
-def test_the_background_does_not_share_a_connection_of_pymysql(
-    cluster: coordlib.Cluster, bills: MariaDB, maria: Maria, go_on: Callable[[], None]
+def test_background_cleanup_does_not_share_a_pymysql_connection(
+    cluster: coordlib.Cluster, bills: MariaDB, maria: Maria, run_cleanup: Callable[[], None]
 ) -> None:
-    """It is not thread-safe."""
+    """PyMySQL connections are not thread-safe."""
     with maria.connect() as own:
         with pytest.raises(Signal), cluster.transaction(timeout=60) as tx:
             insert(tx.enlist(bills, using=own), "a")
             cluster.map("stock")["a"] = 1
         was_open = own.open
-        go_on()
+        run_cleanup()
     assert not was_open
     assert maria.rows() == []
 
 
 @pytest.mark.parametrize("kind", ["session", "connection"])
 @pytest.mark.parametrize("driver", ["psycopg", "pymysql", "psycopg_async", "asyncpg"])
-def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
+def test_background_cleanup_does_not_roll_back_the_next_sqlalchemy_transaction(
     driver: str,
     kind: str,
     postgres: Postgres,
     maria: Maria,
-    go_on: Callable[[], None],
+    run_cleanup: Callable[[], None],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The application rolls back after an interrupt, and goes on. A late rollback would undo its first statement."""
+    """The application reuses its session after an interrupt, so a late rollback would undo its next statement."""
     url = f"{'mariadb' if driver == 'pymysql' else 'postgresql'}+{driver}://"
     arguments: dict[str, Any] = maria.options if driver == "pymysql" else conninfo_to_dict(postgres.conninfo)
     if driver == "asyncpg":
@@ -265,7 +264,7 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
                 cluster.map("stock")["a"] = 1
             own.rollback()
             own.execute(b)
-            go_on()
+            run_cleanup()
             own.execute(c)
             own.commit()
         orm.close()
@@ -282,7 +281,7 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
                     await cluster.map("stock").put("a", 1)
             await own.rollback()
             await own.execute(b)
-            await asyncio.to_thread(go_on)
+            await asyncio.to_thread(run_cleanup)
             await own.execute(c)
             await own.commit()
         orm.close()
@@ -296,8 +295,8 @@ def test_the_background_does_not_end_the_next_transaction_of_sqlalchemy(
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-def test_an_async_block_that_misses_its_end_does_not_share_a_connection(postgres: Postgres) -> None:
-    """An interrupt has hit just before `__aexit__`. The task goes on, and the background rolls back."""
+def test_an_async_block_that_never_exits_closes_the_applications_connection(postgres: Postgres) -> None:
+    """After an interrupt just before `__aexit__`, the task continues while the rollback runs in the background."""
 
     async def work() -> None:
         async with (
@@ -319,7 +318,7 @@ def test_an_async_block_that_misses_its_end_does_not_share_a_connection(postgres
 
 
 def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.LogCaptureFixture) -> None:
-    """Its asynchronous connection is prepared, committed, or rolled back after a timeout, in its event loop."""
+    """The service's async connection must be prepared, committed and rolled back on the service's event loop."""
 
     async def main(orders: PostgreSQL) -> None:
         async with coordlib.AsyncCluster.local() as cluster:
@@ -346,18 +345,18 @@ def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.L
                     await shop.order("rolled back")
                     await stock.put("sold", 1 / 0)
             assert connections[0] is connections[1] is connections[2]
-            # Its caller disappears: it never sends an ABORT.
+            # The caller disappears without sending ABORT.
             lost = await cluster.transaction(timeout=60).begin()
             await shop.order("lost")
             lost._lifecycle._leave()
             lost._lifecycle._finalizer.detach()
             service_branches = cluster._coordinator.agent.service_branches
             assert service_branches is not None
-            # The timeout passes: first for the server, then for the service.
+            # Simulate the timeout expiring, first on the server and then in the service.
             postgres.disconnect(connections[3].backend_pid)
             (branch,) = service_branches.live.values()
             branch.expires_ms = 0
-            cluster._coordinator.agent.start()  # wakes it
+            cluster._coordinator.agent.start()  # wakes the recovery agent
             while service_branches.live:
                 await asyncio.sleep(0.05)
             assert connections[3].status == psycopg.pq.ConnStatus.BAD
@@ -392,7 +391,7 @@ def test_sqlite_commits_alone_and_is_refused_beside_anything_else(
 
 
 def count_under_a_lock(cluster: coordlib.Cluster, resource: Any, before: list[str], rival: Any) -> int:
-    """Run these statements. Then a rival inserts a row, and this takes a lock and counts the rows."""
+    """In one transaction, run the `before` statements, call `rival`, and then count the rows while holding a lock."""
     with cluster.transaction() as tx:
         cursor = tx.enlist(resource).cursor()
         for statement in before:
@@ -417,10 +416,9 @@ REPEATABLE = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"
         ("bills", [READ], 2),
     ],
 )
-def test_a_lock_protects_no_read_from_an_older_snapshot(
+def test_a_transaction_is_retried_only_if_its_snapshot_predates_its_lock(
     cluster: coordlib.Cluster, request: pytest.FixtureRequest, name: str, before: list[str], runs: int
 ) -> None:
-    """The function runs again if the database has taken its snapshot, and only then."""
     resource = request.getfixturevalue(name)
     calls: list[None] = []
 
@@ -460,10 +458,9 @@ def test_an_exhausted_sqlalchemy_pool_aborts_the_transaction(cluster: coordlib.C
     assert "none" not in cluster.map("stock")
 
 
-def test_connections_of_the_application(
+def test_the_applications_own_connections_can_be_enlisted_and_reused_afterwards(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
-    """They take part with `using=`, and can be used again afterwards."""
     with postgres.connect() as ours, maria.connect() as theirs:
         with cluster.transaction() as tx:
             assert tx.enlist(orders, using=ours) is ours
@@ -475,9 +472,7 @@ def test_connections_of_the_application(
     assert postgres.rows() == maria.rows() == ["a"]
 
 
-def test_tasks_with_an_asynchronous_driver_and_a_blocking_one(postgres: Postgres, maria: Maria) -> None:
-    """Asynchronous psycopg connections, from the resource or the application, and PyMySQL on a thread."""
-
+def test_an_async_transaction_can_combine_async_and_blocking_drivers(postgres: Postgres, maria: Maria) -> None:
     async def check() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
             orders = cluster.resource(postgres.make("orders"))
@@ -507,8 +502,8 @@ def test_tasks_with_an_asynchronous_driver_and_a_blocking_one(postgres: Postgres
     assert (postgres.rows(), maria.rows()) == (["a", "b"], ["a"])
 
 
-def test_event_loops_one_after_the_other_share_connections(postgres: Postgres) -> None:
-    """As with `asyncio.run` for each call, or `async_to_sync` of Django."""
+def test_successive_event_loops_share_connections(postgres: Postgres) -> None:
+    """Applications create a new loop for each call when they use `asyncio.run` or Django's `async_to_sync`."""
     cluster = coordlib.AsyncCluster.local()
     orders, bills = (postgres.make(name) for name in ("orders", "bills"))
 
@@ -556,10 +551,9 @@ def test_a_sequential_map_that_lags_does_not_make_a_commit_look_uncertain(
     assert "has committed: its sequential maps" in caplog.text
 
 
-def test_passwords_are_in_no_error_and_no_log(
+def test_passwords_never_appear_in_errors_or_logs(
     cluster: coordlib.Cluster, maria: Maria, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """However the connection fails: not in the message, not in its cause, not in the log."""
     caplog.set_level(logging.DEBUG)
     secret = "hunter2"
     wrong: list[Callable[[], Any]] = [
@@ -604,9 +598,9 @@ def orm(cluster: coordlib.Cluster, postgres: Postgres) -> SQLAlchemy:
 def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_context(
     cluster: coordlib.Cluster, orders: PostgreSQL, orm: SQLAlchemy, when: str
 ) -> None:
-    """What they write is committed with the row, or not at all. The session is not the first branch."""
+    """A listener's writes must commit atomically with the row, even when the session is not the first branch."""
     index, user = cluster.map("index"), ContextVar[str]("user")
-    heard = []
+    hook_calls = []
 
     def add(name: str) -> None:
         user.set(name)
@@ -615,13 +609,13 @@ def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_contex
             session = tx.enlist(orm)
             event.listen(session, when, lambda *_: index.put("row", user.get()))
             event.listen(session, when, lambda *_: tx.before_commit(lambda: index.put("hook", name)))
-            tx.on_commit(lambda: heard.append(user.get()))
+            tx.on_commit(lambda: hook_calls.append(user.get()))
             session.add(Row(name="taken"))
 
     add("first")
     with pytest.raises(IntegrityError, match="duplicate key"):
         add("second")
-    assert (index.snapshot(), heard) == ({"row": "first", "hook": "first"}, ["first"])
+    assert (index.snapshot(), hook_calls) == ({"row": "first", "hook": "first"}, ["first"])
 
 
 @pytest.mark.parametrize("when", ["before_flush", "before_commit"])
@@ -644,10 +638,9 @@ def test_listeners_in_a_service_cannot_write_outside_of_the_transaction(
 
 
 @pytest.mark.parametrize("kind", ["postgres", "maria", "sqlite"])
-def test_a_connection_from_the_pool_has_the_options_of_a_new_one(
+def test_a_pooled_connection_does_not_keep_options_set_by_the_previous_transaction(
     cluster: coordlib.Cluster, kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    """Whatever the transaction before it has set."""
     option, of_resource, of_application = {
         "postgres": ("row_factory", dict_row, tuple_row),
         "maria": ("cursorclass", DictCursor, Cursor),
@@ -698,9 +691,7 @@ def test_sqlalchemy_over_postgresql_needs_no_other_driver(
 
 def test_a_connection_with_an_unread_answer_is_not_lent_again(cluster: coordlib.Cluster, bills: MariaDB) -> None:
     """
-    A signal handler raises after a statement was sent.
-
-    Each later statement would get the answer of the one before.
+    If a signal handler raises after a statement was sent, each later statement would read its predecessor's reply.
     """
 
     def interrupt(**_: object) -> None:
@@ -727,7 +718,7 @@ def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluste
             tx.enlist(resource)
 
 
-def test_a_commit_in_sql_is_no_definite_error(
+def test_a_commit_in_sql_is_not_reported_as_a_definite_error(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
     """A caller that repeats the work after a definite error would do it twice."""
@@ -764,8 +755,8 @@ def test_a_branch_with_an_open_savepoint_block_does_not_prepare(
         block.__exit__(None, None, None)
 
 
-def test_a_session_is_useless_after_its_transaction(cluster: coordlib.Cluster, orm: SQLAlchemy) -> None:
-    """Or it would begin a transaction that keeps its rows locked, and never commits."""
+def test_an_enlisted_session_cannot_be_used_after_its_transaction(cluster: coordlib.Cluster, orm: SQLAlchemy) -> None:
+    """A late statement would begin a database transaction that holds its row locks and never commits."""
     with cluster.transaction() as tx:
         session = tx.enlist(orm)
     with pytest.raises(InvalidRequestError, match="closed"):
@@ -792,7 +783,7 @@ def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(cluster: coordlib.
 def test_a_lost_connection_does_not_reconnect_in_its_transaction(
     cluster: coordlib.Cluster, bills: MariaDB, maria: Maria
 ) -> None:
-    """`ping(reconnect=True)` would do that, and the next statement would commit at once."""
+    """`ping(reconnect=True)` would reconnect, and the next statement would then commit outside the transaction."""
     with pytest.raises(pymysql.OperationalError, match="reconnect"), cluster.transaction() as tx:
         connection = tx.enlist(bills)
         connection.close()

@@ -36,7 +36,6 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def test_a_socket_is_shut_down_at_its_timeout(pair: tuple[socket.socket, socket.socket]) -> None:
-    """A thread that waits for it gets the end of the stream, and so does the peer."""
     ours, theirs = pair
     watchdog = Watchdog()
     watchdog.watch(ours.fileno(), 0)
@@ -45,8 +44,7 @@ def test_a_socket_is_shut_down_at_its_timeout(pair: tuple[socket.socket, socket.
     until(lambda: not watchdog._watched)
 
 
-def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.socket]) -> None:
-    """Not after `unwatch`, and not another file with the same number."""
+def test_unwatched_sockets_and_reused_descriptors_are_not_shut_down(pair: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = pair
     watchdog = Watchdog()
     number = watchdog.watch(ours.fileno(), 3600)
@@ -65,11 +63,7 @@ def test_only_watched_sockets_are_shut_down(pair: tuple[socket.socket, socket.so
 def test_a_socket_with_an_unread_answer_is_shut_down_later(
     pair: tuple[socket.socket, socket.socket], clock: Clock
 ) -> None:
-    """
-    One thread commits in several databases.
-
-    While it waits for a silent one, it cannot read the answer of a healthy one.
-    """
+    """A thread that commits in several databases cannot read a healthy server's reply while it waits for a hung one."""
     healthy, server = pair
     silent, other_server = socket.socketpair()
     with silent, other_server:
@@ -86,8 +80,7 @@ def test_a_socket_with_an_unread_answer_is_shut_down_later(
 
 
 @pytest.mark.parametrize("phase", ["prepare", "commit_one_phase", "rollback"])
-def test_a_server_that_hangs_before_the_vote_is_a_no(postgres: Postgres, clock: Clock, phase: str) -> None:
-    """In time, and nothing of the branch is left."""
+def test_a_server_that_hangs_before_the_vote_fails_the_branch(postgres: Postgres, clock: Clock, phase: str) -> None:
     branch = postgres.written()
     with stopped(postgres.session_of(branch.connection), clock):
         if phase == "rollback":
@@ -100,7 +93,6 @@ def test_a_server_that_hangs_before_the_vote_is_a_no(postgres: Postgres, clock: 
 
 
 def test_a_server_that_hangs_in_a_statement_does_not_block_its_caller(postgres: Postgres, clock: Clock) -> None:
-    """The driver raises an error, as after a broken connection; also in a task."""
     branch = postgres.written()
     with stopped(postgres.session_of(branch.connection), clock), pytest.raises(psycopg.OperationalError):
         branch.connection.execute("SELECT 1")
@@ -115,8 +107,7 @@ def test_a_server_that_hangs_in_a_statement_does_not_block_its_caller(postgres: 
     asyncio.run(check())
 
 
-def test_a_server_that_hangs_after_the_vote_is_told_later(postgres: Postgres, clock: Clock) -> None:
-    """The branch stays prepared. `commit` fails in time, and is called again later."""
+def test_a_commit_can_be_retried_if_the_server_hangs_after_the_vote(postgres: Postgres, clock: Clock) -> None:
     branch = postgres.written()
     assert branch.prepare() is Vote.YES
     with stopped(postgres.session_of(branch.connection), clock), pytest.raises(psycopg.OperationalError):
@@ -125,8 +116,7 @@ def test_a_server_that_hangs_after_the_vote_is_told_later(postgres: Postgres, cl
     assert postgres.rows() == ["a"]
 
 
-def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any) -> None:
-    """It accepts connections and says nothing. The driver gives up, with any settings of the application."""
+def test_connecting_to_a_silent_server_times_out(tmp_path: Any) -> None:
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(tmp_path / ".s.PGSQL.5432"))
         listening.listen()
@@ -141,7 +131,7 @@ def test_connecting_to_a_silent_server_ends_in_time(tmp_path: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", [PostgreSQL, MariaDB])
-def test_a_function_that_connects_too_late_is_given_up_and_its_connection_closed(kind: Any) -> None:
+def test_a_slow_connect_function_times_out_and_its_late_connection_is_closed(kind: Any) -> None:
     may_connect, is_closed = threading.Event(), threading.Event()
 
     class Late(kind):  # type: ignore[misc]
@@ -156,7 +146,7 @@ def test_a_function_that_connects_too_late_is_given_up_and_its_connection_closed
 
 
 def test_after_the_timeout_no_further_idle_connection_is_tried(postgres: Postgres, clock: Clock) -> None:
-    """Each one would add to the wait for a server that hangs."""
+    """If the server has hung, every idle connection that is tried adds to the wait."""
     branches = [postgres.begin() for _ in range(3)]
     newest = postgres.session_of(branches[-1].connection)
     for branch in branches:
@@ -180,7 +170,7 @@ def test_sqlite_statements_are_interrupted_after_the_timeout(tmp_path: Path) -> 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_has_its_own_watchdog(pair: tuple[socket.socket, socket.socket]) -> None:
-    """It does not watch its parent's connections, or wait for a lock that its parent held."""
+    """The child must not watch its parent's connections, or wait for a lock that was held during the fork."""
     parents = module.watchdog.get()
     number = parents.watch(pair[0].fileno(), 3600)
 

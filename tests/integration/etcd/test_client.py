@@ -1,4 +1,4 @@
-"""The client against real etcd servers."""
+"""The etcd client, tested against real etcd servers."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_an_address_hides_its_password() -> None:
         "etcd://a,etcd://b",
     ],
 )
-def test_a_wrong_address_is_refused_without_repeating_it(url: str) -> None:
+def test_an_invalid_address_is_refused_without_revealing_its_password(url: str) -> None:
     with pytest.raises(ConfigError) as caught:
         EtcdAddress.parse(url.format(PASSWORD), "shop")
     assert PASSWORD not in str(caught.value)
@@ -128,7 +128,7 @@ def test_a_token_is_renewed_and_never_logged(secured: Secured, caplog: pytest.Lo
     caplog.set_level(logging.DEBUG)
     with client_of(secured.url) as client:
         client.ask(PUT)
-        secured.etcdctl("user passwd me --interactive=false", PASSWORD)  # ends the user's tokens
+        secured.etcdctl("user passwd me --interactive=false", PASSWORD)  # invalidates the user's tokens
         revision = client.ask(PUT).revision
         secured.etcdctl("user passwd me --interactive=false", PASSWORD)
         assert isinstance(next(replies(client, WatchRange(b"a", b"z", revision))), WatchReply)
@@ -164,7 +164,7 @@ def test_a_wrong_setting_is_named(
 
 
 @pytest.mark.slow
-def test_the_late_answer_of_a_name_server_is_used(etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_late_dns_answer_is_used_for_the_next_request(etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     answers, look_up = threading.Semaphore(0), socket.getaddrinfo
 
     def look_up_late(*arguments: Any, **options: Any) -> Any:

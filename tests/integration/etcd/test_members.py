@@ -1,4 +1,4 @@
-"""Members with their log in real etcd servers, as applications and operators see them."""
+"""Members that keep their log in real etcd servers, as seen by applications and operators."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ ROOT = Path(__file__).resolve().parents[3]
 
 FORKS = """
 import os, sys, coordlib
-cluster = coordlib.Cluster("shop", log=sys.argv[1], secret=sys.argv[2], bind=sys.argv[3], node="web", election_timeout=(3, 4.5))
+cluster = coordlib.Cluster(
+    "shop", log=sys.argv[1], secret=sys.argv[2], bind=sys.argv[3], node="web", election_timeout=(3, 4.5)
+)
 visits = cluster.counter("visits")
 visits.add(1)
 for _ in range(3):
@@ -62,11 +64,11 @@ def test_forked_workers_share_one_member(etcd_url: str) -> None:
     assert python("-c", FORKS, etcd_url, SECRET, f"tcp://127.0.0.1:{free_port()}") == "[0, 0, 0] 5 1\n"
 
 
-def test_host_names_are_found_after_the_main_thread_has_ended(etcd_url: str) -> None:
+def test_host_names_are_resolved_after_the_main_thread_has_exited(etcd_url: str) -> None:
     assert python("-c", OUTLIVES_MAIN, etcd_url.replace("127.0.0.1", "localhost"), SECRET) == "1\n"
 
 
-def test_the_death_of_etcds_leader_costs_no_lock(etcd: EtcdCluster, etcd_url: str) -> None:
+def test_locks_and_watches_survive_the_death_of_the_etcd_leader(etcd: EtcdCluster, etcd_url: str) -> None:
     first, second = (Cluster("shop", log=etcd_url, secret=SECRET, session_ttl=30) for _ in range(2))
     with first, second, second.lock("invoice") as grant, second.map("stock").watch() as changes:
         etcd.leader().kill()
@@ -78,8 +80,8 @@ def test_the_death_of_etcds_leader_costs_no_lock(etcd: EtcdCluster, etcd_url: st
             etcd.start()
 
 
-def test_a_user_needs_only_the_prefix(secured: Secured) -> None:
-    """Also for large values, snapshots and dropped records."""
+def test_an_etcd_user_needs_access_only_to_the_clusters_prefix(secured: Secured) -> None:
+    """Large values force several snapshots, so that saving snapshots and dropping old records are covered too."""
     value = os.urandom(900_000)
     with Cluster("shop", log=secured.url, secret=SECRET) as cluster:
         snapshots: set[int] = set()
@@ -109,7 +111,7 @@ def test_gevent_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         Cluster("shop", log="etcd://127.0.0.1:1", secret=SECRET, isolation="thread").start()
 
 
-def test_a_full_etcd_is_named_and_the_advice_helps() -> None:
+def test_a_full_etcd_is_reported_and_writes_resume_after_compaction() -> None:
     with (
         servers("--quota-backend-bytes=2000000", count=1) as etcd,
         Cluster("shop", log=etcd.url, secret=SECRET, request_timeout=2) as cluster,
@@ -134,7 +136,7 @@ def test_a_full_etcd_is_named_and_the_advice_helps() -> None:
         assert stock["apples"] == 2
 
 
-def test_the_tools_name_the_log(
+def test_status_doctor_and_monitoring_report_on_etcd(
     etcd_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(command: str, code: int) -> str:
@@ -173,7 +175,7 @@ def test_the_tools_name_the_log(
 def test_a_member_starts_although_the_name_of_its_runtime_directory_is_taken(
     etcd_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Later processes still share that member after the name has become free."""
+    """Once the usual directory name is free again, later processes must still find and share the running member."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with Cluster("shop", log=etcd_url, secret=SECRET):
         (name,) = tmp_path.glob("coordlib-*")

@@ -34,11 +34,11 @@ class Operator:
             main([*arguments, "--timeout=0.1"])
         return "".join(self._capsys.readouterr())
 
-    def move(self, way: str, members: Members, name: str = "solo") -> str:
+    def move(self, direction: str, members: Members, name: str = "solo") -> str:
         return self.run(
             members.environment,
             "move",
-            f"--{way}={self.url}",
+            f"--{direction}={self.url}",
             f"--node={name}",
             f"--data-dir={members.directory / name}",
         )
@@ -52,8 +52,8 @@ def operator(etcd_url: str, capsys: pytest.CaptureFixture[str]) -> Operator:
     return Operator(etcd_url, capsys)
 
 
-def work(cluster: Cluster, earlier: list[tuple[int, int, int]]) -> None:
-    """Check that all earlier work is there, and that token, id and revision have risen."""
+def check_and_write(cluster: Cluster, earlier: list[tuple[int, int, int]]) -> None:
+    """Check that the earlier writes have survived, write more, and assert that tokens, ids and revisions increase."""
     stock, flags = cluster.map("stock"), cluster.map("flags", consistency="eventual")
     assert len(stock) == len(flags) == len(earlier)
     with cluster.lock("invoice", timeout=0) as grant:
@@ -78,17 +78,17 @@ def can_start(cluster: Cluster) -> bool:
 
 def test_a_cluster_moves_to_etcd_and_back(three: Members, operator: Operator, tmp_path: Path) -> None:
     done: list[Any] = []
-    work(three.clusters["a"], done)
+    check_and_write(three.clusters["a"], done)
     three.close("c")
-    work(three.clusters["a"], done)
+    check_and_write(three.clusters["a"], done)
     three.close()
     assert "NOT complete" in operator.move("to", three, "a")
-    assert "at a or b" in operator.move("to", three, "c")  # a quorum has voted, but this log is old
+    assert "at a or b" in operator.move("to", three, "c")  # a quorum has voted, but c's log is out of date
     assert not can_start(operator.member())
     assert "is complete" in operator.move("to", three, "a")
     target = Members(["solo"], tmp_path / "back")
     with operator.member() as cluster:
-        work(cluster, done)
+        check_and_write(cluster, done)
         assert "is complete" in operator.move("to", three, "b")
         assert "the cluster is running" in operator.move("from", target)
     assert not any(can_start(three.make(name)) for name in "abc")
@@ -97,16 +97,18 @@ def test_a_cluster_moves_to_etcd_and_back(three: Members, operator: Operator, tm
     assert "it has moved" in operator.move("from", Members(["solo"], tmp_path / "twice"))
     assert not can_start(operator.member())
     with target.make("solo") as cluster:
-        work(cluster, done)
+        check_and_write(cluster, done)
     assert "has a cluster under" in operator.move("to", target)
     assert can_start(target.make("solo"))
     operator.url += "/twice"
     assert "moved to" in operator.move("to", three, "a")
 
 
-def test_a_move_may_crash_after_each_write(solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_move_can_be_resumed_after_a_crash_at_any_write(
+    solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     done: list[Any] = []
-    work(solo.clusters["solo"], done)
+    check_and_write(solo.clusters["solo"], done)
     solo.close()
     ask, writes_left = EtcdClient.ask, 0
 
@@ -126,17 +128,17 @@ def test_a_move_may_crash_after_each_write(solo: Members, operator: Operator, mo
         assert not (can_start(operator.member()) and can_start(solo.make("solo")))
     assert count > 6
     with operator.member() as cluster:
-        work(cluster, done)
+        check_and_write(cluster, done)
     shutil.rmtree(solo.directory)
     for count in (1, 2):
         writes_left = count
         assert "interrupted" in operator.move("from", solo)
         assert not can_start(operator.member())
     with solo.make("solo") as cluster:
-        work(cluster, done)
+        check_and_write(cluster, done)
 
 
-def test_a_cluster_with_too_many_events_stays(
+def test_a_cluster_with_too_many_events_is_not_moved(
     solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COORDLIB_ETCD_EVENTS_LIMIT", "10")
@@ -155,25 +157,27 @@ def test_a_backup_is_restored_under_another_path(operator: Operator, tmp_path: P
     done: list[Any] = []
     file = str(tmp_path / "backup")
     with operator.member() as cluster:
-        work(cluster, done)
+        check_and_write(cluster, done)
         cluster.backup(file)
-        work(cluster, done)
+        check_and_write(cluster, done)
     assert "has a cluster under" in run("restore", file, "--original-is-stopped")
     operator.url += "/second"
     assert "restored" in run("restore", file, "--original-is-stopped")
     with operator.member() as cluster:
-        work(cluster, done[1:])
+        check_and_write(cluster, done[1:])
 
 
-def test_a_restore_of_etcd_is_noticed_and_the_rest_can_move_out(operator: Operator, tmp_path: Path) -> None:
+def test_a_restore_of_etcd_is_detected_and_the_remaining_data_can_be_moved_out(
+    operator: Operator, tmp_path: Path
+) -> None:
     done: list[Any] = []
     target = Members(["solo"], tmp_path)
     with servers(count=1) as etcd:
         operator.url, (server,) = etcd.url, etcd.servers
         with operator.member() as cluster:
-            work(cluster, done)
+            check_and_write(cluster, done)
             etcdctl(etcd, f"snapshot save {tmp_path}/etcd.db")
-            work(cluster, done)
+            check_and_write(cluster, done)
             server.kill()
             shutil.rmtree(server.directory / "data")
             etcdctl(etcd, f"snapshot restore {tmp_path}/etcd.db --data-dir={server.directory}/data")
@@ -182,4 +186,4 @@ def test_a_restore_of_etcd_is_noticed_and_the_rest_can_move_out(operator: Operat
         assert not can_start(operator.member())
         until(lambda: "is running" not in operator.move("from", target))
     with target.make("solo") as cluster:
-        work(cluster, done[1:])
+        check_and_write(cluster, done[1:])

@@ -1,4 +1,4 @@
-"""A cluster behind a real web server."""
+"""Fixtures that serve a cluster's status page from a real web server."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """
 The alert rules for Prometheus.
 
-Without promtool, its tests are skipped. With REQUIRE_PROMTOOL=1 they fail instead.
+Tests that need promtool are skipped if it is not installed. With REQUIRE_PROMTOOL=1 they fail instead.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ RULES = PATH.read_text(encoding="utf-8")
 ALERTS = re.findall(r"alert: Coordlib(\w+)", RULES)
 METRICS = set(re.findall(r"\bcoordlib_\w+", RULES))
 
-# A series; its value on a healthy cluster under load, and with the problem; the alert. "0+5" grows by 5 each minute.
+# Each row has a series, its healthy value, its unhealthy value, and the alert that should fire. In promtool's notation,
+# "0+5" starts at 0 and grows by 5 each minute.
 SERIES = [
     ("up{}", "1", "0", "NotScraped"),
     ("coordlib_has_leader{}", "1", "0", "NoLeader"),
@@ -66,7 +67,7 @@ def promtool(*arguments: str | Path) -> None:
 
 
 def case(problem: str | None) -> dict[str, object]:
-    """A test for promtool: after 20 minutes with this problem, its alert fires, and no other."""
+    """Build a promtool test case in which, after 20 minutes, only the alert named `problem` fires."""
     series = [
         {
             "series": name.replace("{", '{job="coordlib",instance="a",'),
@@ -90,7 +91,7 @@ def test_each_alert_fires_for_its_problem_and_none_on_a_healthy_cluster(tmp_path
     promtool("test", "rules", tmp_path / "tests.yml")
 
 
-def test_each_alert_links_to_a_heading_on_incidents() -> None:
+def test_each_alert_links_to_a_heading_in_the_incident_guide() -> None:
     headings = re.findall(r"^#+ (.*)", (PATH.parent / "incidents.md").read_text(encoding="utf-8"), flags=re.M)
     anchors = re.findall(r"runbook_url: docs/operate/incidents\.md#(.*)", RULES)
     assert len(ALERTS) == len(anchors)
@@ -102,13 +103,13 @@ def missing(cluster: coordlib.Cluster, metrics: set[str]) -> set[str]:
         return metrics - {f"coordlib_{sample.split()[0]}" for sample in site.metrics()}
 
 
-def test_a_scrape_has_the_metrics_of_the_rules(solo: Members) -> None:
+def test_every_metric_in_the_alert_rules_is_exported(solo: Members) -> None:
     cluster = solo.clusters["solo"]
     cluster.stream("order-1").append(("Paid", {}))
     with cluster.projection("sales", {"Paid": lambda event: 1 / 0}):
         until(lambda: not missing(cluster, {name for name in METRICS if "etcd" not in name}))
 
 
-def test_a_scrape_has_the_metrics_of_the_rules_on_etcd(etcd_url: str) -> None:
+def test_every_etcd_metric_in_the_alert_rules_is_exported(etcd_url: str) -> None:
     with coordlib.Cluster("shop", log=etcd_url, secret=SECRET, isolation="thread") as cluster:
         until(lambda: not missing(cluster, {name for name in METRICS if "etcd" in name}))

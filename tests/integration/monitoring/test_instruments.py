@@ -19,9 +19,9 @@ from tests.support.programs import Program
 from tests.support.status_site import Site
 
 
-def test_operations_have_these_names(cluster: coordlib.Cluster, site: Site) -> None:
-    """Dashboards depend on them. A missing key or a lock that is taken is no failure."""
-    cluster.metrics()  # a second call does not count twice
+def test_operation_metrics_have_stable_names(cluster: coordlib.Cluster, site: Site) -> None:
+    """Dashboards depend on the metric names. A missing key or a busy lock must not be counted as an error."""
+    cluster.metrics()  # calling this again must not double the counts
     with cluster.lock("report"), cluster.transaction():
         cluster.map("rates")["eur"] = 1
     cluster.counter("hits").add()
@@ -90,7 +90,9 @@ print(registry.get_sample_value("coordlib_operation_duration_seconds_count", {"o
         assert program.line() == "2.0"
 
 
-def test_a_missing_directory_for_workers_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_prometheus_multiprocess_directory_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path / "missing"))
     with pytest.raises(coordlib.ConfigError, match="create it"):
         coordlib.local().metrics()

@@ -56,13 +56,13 @@ def log_in(browser: Any, token: str = TOKEN) -> None:
 
 
 def test_the_page_asks_for_the_token_and_follows_the_cluster(browser: Any, cluster: coordlib.Cluster) -> None:
-    """Below a path. It treats names as text, keeps a selection, asks no other host, and says when it is cut off."""
+    """The page must also escape names, keep the text selection, contact no other host, and show when it is offline."""
     name = "<img src=x onerror=alert(1)>"
     with site_of(Router([Mount("/ops", cluster.asgi())]), "ops") as site:
         browser.get(site.url)
         log_in(browser, "wrong")
         log_in(browser)
-        browser.get_log("browser")  # the refusals
+        browser.get_log("browser")  # discard the errors logged before the login
         browser.refresh()
         until(lambda: shows(browser, "No lock is held"))
         browser.execute_script("getSelection().selectAllChildren(document.querySelector('.member code'))")
@@ -79,7 +79,7 @@ def test_the_page_asks_for_the_token_and_follows_the_cluster(browser: Any, clust
     assert browser.title == "local: offline"
 
 
-def test_a_writable_page_breaks_a_lock_after_a_question(browser: Any, cluster: coordlib.Cluster) -> None:
+def test_a_writable_page_breaks_a_lock_after_confirmation(browser: Any, cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a&b ü")
     lock.acquire()
     with site_of(cluster.asgi(read_only=False)) as site:

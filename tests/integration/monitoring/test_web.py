@@ -1,4 +1,4 @@
-"""Probes, the token and the overview, over HTTP."""
+"""The monitoring endpoints over HTTP: health probes, token authentication and the cluster overview."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ def test_only_the_probes_and_the_empty_page_are_public(site: Site) -> None:
         assert site.ask("break-lock", method="POST", token=token)[0] == 401
 
 
-def test_without_a_token_nobody_gets_in(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_configured_token_protected_endpoints_are_forbidden(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COORDLIB_HTTP_TOKEN", "")
     with site_of(cluster.asgi()) as site:
         assert [site.ask(path, token="")[0] for path in ("readyz", "metrics", "overview")] == [200, 403, 403]
@@ -75,7 +77,7 @@ def test_the_overview_has_the_state_but_no_values(cluster: coordlib.Cluster, sit
     assert site.table("Streams")["rows"] == [["order-1", "30", "30"]]
     assert [int(row[2]) for row in site.table("Recent events")["rows"]] == list(range(30, 10, -1))
     assert "private" not in site.ask("overview")[1]
-    assert site.overview()["totals"]["Sessions"] == "1"  # the page has none
+    assert site.overview()["totals"]["Sessions"] == "1"  # the status page does not open a session
 
 
 def test_the_overview_has_shared_locks_groups_and_latches(cluster: coordlib.Cluster, site: Site) -> None:
@@ -121,7 +123,7 @@ def test_the_leader_counts_commits_and_aborts_that_are_not_in_the_log(cluster: c
         cluster.map("rates")["eur"]
     driver: Any = cluster._node.driver
     session = driver._kernel.session
-    driver.ask(lambda: setattr(session, "_next_keep_alive", 0), 5)  # saves the wait for it
+    driver.ask(lambda: setattr(session, "_next_keep_alive", 0), 5)  # send the next keep-alive immediately
     driver.ask(lambda: session.timer.set(0), 5)
     names = ("transactions_committed_total", "transactions_aborted_total")
     until(lambda: [site.metrics()[name] for name in names] == [2, 1])
@@ -170,7 +172,7 @@ def test_a_member_that_is_behind_is_not_ready(cluster: coordlib.Cluster, site: S
     assert site.ask("readyz") == (503, "the member is catching up\n")
 
 
-def test_closing_the_cluster_ends_the_observer(cluster: coordlib.Cluster, site: Site) -> None:
+def test_closing_the_cluster_stops_the_status_pages_thread(cluster: coordlib.Cluster, site: Site) -> None:
     site.overview()
     cluster.close()
     until(lambda: not any(thread.name.startswith("coordlib-page") for thread in threading.enumerate()))
@@ -179,7 +181,7 @@ def test_closing_the_cluster_ends_the_observer(cluster: coordlib.Cluster, site: 
 
 @pytest.mark.parametrize("kind", [pytest.param("attached", marks=pytest.mark.slow), "client"])
 def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) -> None:
-    """Without a quorum, a node is alive but not ready, and its page still has the state."""
+    """Without a quorum, a node is alive but not ready, and its page still shows the last known state."""
     with closing(start_members(["a", "b", "c"], tmp_path)) as members:
         client = coordlib.connect(members.endpoints["a"], cluster="shop", secret=SECRET)
         with client if kind == "client" else members.make("a") as cluster, site_of(cluster.asgi()) as site:
@@ -197,12 +199,8 @@ def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) ->
 
 
 @pytest.mark.slow
-def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
-    """
-    In a process of their own, because Django's settings and the registry are global.
-
-    The guide names real metrics.
-    """
+def test_the_examples_in_the_monitoring_guide_run_and_its_metrics_exist(tmp_path: Path) -> None:
+    """The examples run in a subprocess, because Django's settings and the Prometheus registry are global."""
     fastapi, django, *others = re.findall(r"^```python\n(.*?)^```", GUIDE, flags=re.M | re.S)
     serve = "print(servers.enter_context(serving(application, '127.0.0.1:0')), flush=True)"
     begin = (
@@ -223,7 +221,7 @@ def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
         assert Site(url).ask("shop") == (200, "django")
 
 
-def test_idle_connections_neither_pile_up_nor_keep_a_probe_out() -> None:
+def test_idle_connections_neither_accumulate_nor_block_a_probe() -> None:
     with coordlib.local() as cluster, serving(cluster.asgi(), "127.0.0.1:0") as url, ExitStack() as stack:
         address = ("127.0.0.1", urlsplit(url).port or 0)
         idle = [stack.enter_context(socket.create_connection(address, 60)) for _ in range(CONNECTIONS_MAX)]

@@ -1,11 +1,11 @@
 """
-Each row of the failure table in docs/internals/transaction-protocol.md, played with real processes.
+Each row of the failure table in docs/internals/transaction-protocol.md, tested with real processes.
 
 There are three members, an initiator, a service, two PostgreSQL databases, a MariaDB database in the tests that
-name it, and a replicated map. This process has the databases registered, so it finishes branches that others leave.
+use it, and a replicated map. The test process registers the databases, so it recovers abandoned branches.
 
 Each test ends with the same checks. The transfer is in all of its places or in none, nothing is in doubt, and
-this took no longer than the table says. All earlier transfers are unchanged, and their sum is 0.
+recovery took no longer than the table says. All earlier transfers are unchanged, and their sum is 0.
 
 =========================================================  =============================================================
 row                                                        test
@@ -18,8 +18,8 @@ initiator slow; recovery aborts the transaction first      test_a_stopped_initia
 initiator, DECIDE proposed, the reply is lost              test_partitions
 initiator, after DECIDE                                    test_initiator_dies_after_the_decision
 participant, before its vote                               test_service_dies_before_its_vote
-participant, prepared, the vote is lost                    test_service_dies_with_its_vote,
-                                                           test_database_server_dies_with_its_vote
+participant, prepared, the vote is lost                    test_service_dies_between_preparing_and_voting,
+                                                           test_database_server_dies_before_its_vote_arrives
 participant, after its vote, before it is told             test_service_dies_after_its_vote_and_stays_down,
                                                            test_database_server_dies_after_its_vote; cut off:
                                                            test_partitions
@@ -27,7 +27,8 @@ participant, finished, the reply is lost                   test_service_dies_aft
                                                            test_partitions
 an administrator ends a prepared branch                    test_an_administrator_rolls_back_a_committed_branch,
                                                            test_an_administrator_commits_an_aborted_branch
-a database is restored from a backup                       test_postgresql (test_evidence_from_before_a_restore_is_not_trusted)
+a database is restored from a backup                       test_postgresql:
+                                                           test_evidence_from_before_a_restore_is_not_trusted
 participant away for days                                  test_service_dies_after_its_vote_and_stays_down
 leader, before DECIDE is committed                         test_leader_dies_with_a_decision[proposed]; cut off:
                                                            test_partitions
@@ -35,9 +36,9 @@ leader, after the commit, before the reply                 test_leader_dies_with
 leader, at any moment                                      test_leader_dies_at_any_moment
 no quorum, then back                                       test_the_quorum_is_lost_before_the_decision
 one phase, the connection breaks during COMMIT             test_partitions, test_server_dies_during_a_one_phase_commit
-a clock jumps                                              test_clocks_jump
-messages late, repeated, out of order                      test_messages_come_again_in_another_order
-an ignored SQL error                                       test_an_ignored_error_is_a_vote_of_no
+a clock jumps                                              test_clock_jumps_do_not_abort_a_transaction
+messages late, repeated, out of order                      test_replayed_and_reordered_messages_have_no_effect
+an ignored SQL error                                       test_an_ignored_sql_error_aborts_the_transaction
 fork in a transaction                                      test_a_forked_child_is_not_in_the_transaction
 =========================================================  =============================================================
 
@@ -103,8 +104,8 @@ def deployment(
 
 
 def book(deployment: Deployment, number: str, places: list[str], timeout: float = 30.0) -> None:
-    """Make a transfer in this process."""
-    deployment.all_ready()
+    """Run a transfer with the test process as the initiator."""
+    deployment.wait_until_ready()
     with deployment.cluster.transaction(timeout=timeout) as tx:
         for place, change in shares(places).items():
             if place == "map":
@@ -120,52 +121,48 @@ def book(deployment: Deployment, number: str, places: list[str], timeout: float 
 
 
 def test_initiator_dies_before_any_prepare(deployment: Deployment) -> None:
-    """Databases roll back when its connections close, and the service at its timeout at the latest."""
-    deployment.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).died()
-    deployment.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.look + Bounds.answer)
+    """The databases roll back when the initiator's connections close, and the service does so by the timeout."""
+    deployment.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).wait_for_crash()
+    deployment.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.poll + Bounds.answer)
 
 
 @pytest.mark.parametrize(
     ("crash", "places"),
     [
-        pytest.param("after-one-promise", EVERYWHERE, id="some"),
+        pytest.param("after-first-prepare", EVERYWHERE, id="some"),
         pytest.param("after-prepare", EVERYWHERE, id="all"),
         pytest.param("after-prepare", WITH_MARIADB, id="all-mariadb"),
     ],
 )
 def test_initiator_dies_before_the_decision(deployment: Deployment, crash: str, places: list[str]) -> None:
-    """All participants roll back when its session has ended, long before the timeout."""
+    """All participants roll back once the initiator's session expires, long before the transaction's timeout."""
     number = f"r2-{crash}-{places[1]}"
-    deployment.transfer(number, places, crash=crash).died()
+    deployment.transfer(number, places, crash=crash).wait_for_crash()
     if crash == "after-prepare":
         assert len(deployment.prepared()) == 2
     deployment.await_end(number, NOWHERE, Bounds.undecided)
 
 
 def test_a_stopped_initiator_is_aborted(deployment: Deployment) -> None:
-    """
-    Prepared participants ask for the outcome, which aborts the transaction.
-
-    The initiator is told so when it goes on.
-    """
+    """Recovery aborts the transaction while the initiator is paused, and the initiator finds out when it resumes."""
     initiator = deployment.transfer("r3", WITH_MARIADB, pause="before-decide", timeout=TIMEOUT_SECONDS)
-    assert initiator.said() == "waiting"
+    assert initiator.read_line() == "waiting"
     initiator.signal(signal.SIGSTOP)
     try:
         # MariaDB ends an idle session, and with it the branch's lock, at the transaction's timeout.
         deployment.await_end("r3", NOWHERE, TIMEOUT_SECONDS + Bounds.undecided)
     finally:
         initiator.signal(signal.SIGCONT)
-    initiator.go_on()
-    assert initiator.said() == "aborted resolved"
-    deployment.await_end("r3", NOWHERE, Bounds.told)
-    deployment.rest(initiator)
+    initiator.resume()
+    assert initiator.read_line() == "aborted resolved"
+    deployment.await_end("r3", NOWHERE, Bounds.redelivery)
+    deployment.release(initiator)
 
 
 @pytest.mark.parametrize("places", BOTH)
 def test_initiator_dies_after_the_decision(deployment: Deployment, places: list[str]) -> None:
-    """Others commit the prepared branches: the service asks for the outcome, this process searches the databases."""
-    deployment.transfer(f"r5-{places[1]}", places, crash="after-decide").died()
+    """The branches still commit, because the service asks for the outcome and the test process scans the databases."""
+    deployment.transfer(f"r5-{places[1]}", places, crash="after-decide").wait_for_crash()
     deployment.await_end(f"r5-{places[1]}", places, Bounds.decided)
 
 
@@ -173,74 +170,73 @@ def test_initiator_dies_after_the_decision(deployment: Deployment, places: list[
 
 
 def test_service_dies_before_its_vote(deployment: Deployment) -> None:
-    """The transaction is aborted."""
     host = deployment.host("host-called")
     initiator = deployment.transfer("r6", timeout=TIMEOUT_SECONDS)
-    host.died()
-    assert initiator.said().split()[0] in ("ServiceUnreachable", "aborted")
-    deployment.await_end("r6", NOWHERE, Bounds.told)
-    deployment.rest(initiator)
+    host.wait_for_crash()
+    assert initiator.read_line().split()[0] in ("ServiceUnreachable", "aborted")
+    deployment.await_end("r6", NOWHERE, Bounds.redelivery)
+    deployment.release(initiator)
 
 
-def test_service_dies_with_its_vote(deployment: Deployment) -> None:
-    """It has prepared, but its vote is lost: aborted. After its restart it asks, and rolls back."""
-    host = deployment.host("host-promised")
+def test_service_dies_between_preparing_and_voting(deployment: Deployment) -> None:
+    """The transaction aborts. After restarting, the service asks for the outcome and rolls back its prepared branch."""
+    host = deployment.host("host-prepared")
     initiator = deployment.transfer("r7", timeout=TIMEOUT_SECONDS)
-    host.died()
-    assert initiator.said() == "aborted vote-no"
+    host.wait_for_crash()
+    assert initiator.read_line() == "aborted vote-no"
     deployment.host()
     deployment.await_end("r7", NOWHERE, Bounds.decided)
-    deployment.rest(initiator)
+    deployment.release(initiator)
 
 
 def test_service_dies_after_its_vote_and_stays_down(deployment: Deployment) -> None:
-    """The others commit. Its branch stays pending until it is back."""
-    host = deployment.host("host-told")
+    """The other participants commit, and the service's branch stays pending until the service restarts."""
+    host = deployment.host("host-before-commit")
     initiator = deployment.transfer("r8")
-    host.died()
-    assert initiator.said() == "committed"
+    host.wait_for_crash()
+    assert initiator.read_line() == "committed"
     deployment.until(lambda: not deployment.prepared(), Bounds.decided)
     assert deployment.found("r8") == ["first", "second", "map"]
     assert len(deployment.pending()) == 1
     deployment.host()
     deployment.await_end("r8", EVERYWHERE, Bounds.decided)
-    deployment.rest(initiator)
+    deployment.release(initiator)
 
 
 def test_service_dies_after_it_has_finished(deployment: Deployment) -> None:
-    """Its reply is lost. After its restart nothing is left to do, and the log forgets the branch."""
+    """The service commits but dies before confirming. After it restarts, the branch must stop being pending."""
     host = deployment.host("host-finished")
     initiator = deployment.transfer("r9")
-    host.died()
-    assert initiator.said() == "committed"
+    host.wait_for_crash()
+    assert initiator.read_line() == "committed"
     deployment.host()
-    deployment.await_end("r9", EVERYWHERE, Bounds.told + 2 * agent.SEARCH_EVERY_MS / 1000)
-    deployment.rest(initiator)
+    deployment.await_end("r9", EVERYWHERE, Bounds.redelivery + 2 * agent.SEARCH_EVERY_MS / 1000)
+    deployment.release(initiator)
 
 
-# -- a database's server
+# -- database servers
 
 
-def strike_once(
-    monkeypatch: pytest.MonkeyPatch, branches: list[tuple[type, str]], strike: Any, *, is_after: bool
+def inject_once(
+    monkeypatch: pytest.MonkeyPatch, branches: list[tuple[type, str]], fault: Any, *, is_after: bool
 ) -> list[str]:
     """
-    Call `strike` once, before or after the first of these methods runs.
+    Patch the given branch methods so that `fault(branch)` runs once, before or after the first call to any of them.
 
-    Returns the name of its resource in a list.
+    Return a list that receives the name of the affected resource.
     """
-    lock, struck = threading.Lock(), list[str]()
+    lock, affected = threading.Lock(), list[str]()
 
     def hit(branch: Any) -> None:
         with lock:
-            if not struck:
-                struck.append(branch.resource.name)
-                strike(branch)
+            if not affected:
+                affected.append(branch.resource.name)
+                fault(branch)
 
     def wrap(kind: type, name: str) -> None:
         original = getattr(kind, name)
 
-        def flow(branch: Any) -> Any:
+        def generator_wrapper(branch: Any) -> Any:
             if not is_after:
                 hit(branch)
             result = yield from original(branch)
@@ -248,7 +244,7 @@ def strike_once(
                 hit(branch)
             return result
 
-        def plain(branch: Any) -> Any:
+        def plain_wrapper(branch: Any) -> Any:
             if not is_after:
                 hit(branch)
             result = original(branch)
@@ -256,62 +252,62 @@ def strike_once(
                 hit(branch)
             return result
 
-        monkeypatch.setattr(kind, name, flow if name.endswith("_gen") else plain)
+        monkeypatch.setattr(kind, name, generator_wrapper if name.endswith("_gen") else plain_wrapper)
 
     for kind, name in branches:
         wrap(kind, name)
-    return struck
+    return affected
 
 
-def test_database_server_dies_with_its_vote(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The branch is still prepared after the restart, but the vote is lost: aborted, and rolled back."""
+def test_database_server_dies_before_its_vote_arrives(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The transaction aborts, and the branch, which is still prepared after the server restarts, is rolled back."""
     server = deployment.databases["first"].server
-    promised: list[str] = []
+    prepared_names: list[str] = []
 
-    def strike(branch: Any) -> None:
-        promised.extend(deployment.databases[branch.resource.name].prepared())
+    def fault(branch: Any) -> None:
+        prepared_names.extend(deployment.databases[branch.resource.name].prepared())
         server.kill()
         raise psycopg.OperationalError("the reply was lost")
 
-    strike_once(monkeypatch, [(PostgreSQLBranch, "_prepare_gen")], strike, is_after=True)
+    inject_once(monkeypatch, [(PostgreSQLBranch, "_prepare_gen")], fault, is_after=True)
     with pytest.raises(TransactionAborted) as caught:
         book(deployment, "r7-server", EVERYWHERE)
     assert caught.value.reason == "vote-no"
-    assert len(promised) == 1
+    assert len(prepared_names) == 1
     server.start()
-    deployment.await_end("r7-server", NOWHERE, Bounds.told)
+    deployment.await_end("r7-server", NOWHERE, Bounds.redelivery)
 
 
 @pytest.mark.parametrize("other", ["second", "third"])
 def test_database_server_dies_after_its_vote(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch, other: str
 ) -> None:
-    """The caller is told "committed". The branch is still prepared after the restart, and is committed."""
+    """The transaction succeeds, and the prepared branch is committed once the server has restarted."""
     number, places = f"r18-{other}", ["first", other, "map"]
     kind, name = (PostgreSQLBranch, "_commit_gen") if other == "second" else (MariaDBBranch, "commit")
     server = deployment.databases[other].server
-    struck = strike_once(monkeypatch, [(kind, name)], lambda branch: server.kill(), is_after=False)
+    affected = inject_once(monkeypatch, [(kind, name)], lambda branch: server.kill(), is_after=False)
     book(deployment, number, places)
-    assert struck
+    assert affected
     server.start()
-    deployment.await_end(number, places, Bounds.told)
+    deployment.await_end(number, places, Bounds.redelivery)
 
 
 def test_server_dies_during_a_one_phase_commit(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller cannot know whether the server received the COMMIT."""
     server = deployment.databases["first"].server
     kind = (PostgreSQLBranch, "_commit_unprepared_gen")
-    strike_once(monkeypatch, [kind], lambda branch: server.restart(), is_after=False)
+    inject_once(monkeypatch, [kind], lambda branch: server.restart(), is_after=False)
     with pytest.raises(TransactionOutcomeUnknown):
         book(deployment, "r15-server", ["first"])
-    deployment.await_end("r15-server", NOWHERE, Bounds.told)
+    deployment.await_end("r15-server", NOWHERE, Bounds.redelivery)
 
 
 # -- administrators
 
 
 def before_the_decision(monkeypatch: pytest.MonkeyPatch, act: Callable[[bytes], object]) -> None:
-    """Let this process call `act(gtid)` when all participants have prepared, just before DECIDE."""
+    """Make this process call `act(gtid)` when all participants have prepared, just before DECIDE."""
     original = commit._decide_body
 
     def decide(tx: TransactionRecord, gtid: bytes) -> bytes:
@@ -323,10 +319,10 @@ def before_the_decision(monkeypatch: pytest.MonkeyPatch, act: Callable[[bytes], 
 
 def roll_back_by_hand(deployment: Deployment, branches: list[MariaDBBranch]) -> None:
     """
-    Roll back a MariaDB branch as an administrator.
+    Roll back a prepared MariaDB branch, as an administrator would.
 
-    While the branch's connection is open, the server lets nobody else end it. While it closes, the server may
-    claim to have done so without doing it. So the resource waits for some time.
+    No other session can end the branch while its connection is open, and MariaDB may falsely report success while that
+    connection is closing. This function therefore closes the connection and retries until the rollback is confirmed.
     """
     (branch,) = branches
     branch.connection._force_close()  # type: ignore[attr-defined]
@@ -347,16 +343,16 @@ def roll_back_by_hand(deployment: Deployment, branches: list[MariaDBBranch]) -> 
 def test_an_administrator_rolls_back_a_committed_branch(
     deployment: Deployment, monkeypatch: pytest.MonkeyPatch, other: str
 ) -> None:
-    """The only way to a half-done transaction. It is noticed, raised and recorded."""
+    """Manual intervention can break atomicity, so coordlib must detect it and raise `HeuristicOutcome`."""
     number = f"broken-{other}"
     branches: list[MariaDBBranch] = []
     begin = MariaDB.begin
 
-    def noted(*args: Any) -> MariaDBBranch:
+    def recording(*args: Any) -> MariaDBBranch:
         branches.append(begin(*args))
         return branches[-1]
 
-    monkeypatch.setattr(MariaDB, "begin", noted)
+    monkeypatch.setattr(MariaDB, "begin", recording)
 
     def interfere(_: bytes) -> None:
         if other == "second":
@@ -370,11 +366,11 @@ def test_an_administrator_rolls_back_a_committed_branch(
     assert deployment.found(number) == ["first"]
     assert len(caught.value.branches) == 1
     assert deployment.cluster.outcome(caught.value.gtid) == "committed"
-    deployment.await_end(number, ["first"], Bounds.told)
+    deployment.await_end(number, ["first"], Bounds.redelivery)
 
 
 def test_an_administrator_commits_an_aborted_branch(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One database has the transfer, the others do not."""
+    """Only one database ends up with the transfer, which the caller must see as a `HeuristicOutcome`."""
 
     def interfere(gtid: bytes) -> None:
         deployment.databases["first"].end_by_hand("COMMIT")
@@ -388,7 +384,7 @@ def test_an_administrator_commits_an_aborted_branch(deployment: Deployment, monk
     with pytest.raises(HeuristicOutcome) as caught:
         book(deployment, "broken-first", ["first", "second"])
     assert deployment.cluster.outcome(caught.value.gtid) == "aborted"
-    deployment.await_end("broken-first", ["first"], Bounds.told)
+    deployment.await_end("broken-first", ["first"], Bounds.redelivery)
 
 
 # -- the cluster
@@ -397,29 +393,29 @@ def test_an_administrator_commits_an_aborted_branch(deployment: Deployment, monk
 @pytest.mark.parametrize("moment", ["proposed", "committed"])
 def test_leader_dies_with_a_decision(deployment: Deployment, moment: str) -> None:
     """
-    Before it has sent the entry to anybody, or after the commit and before its reply. The next leader gets the same
-    request, and the outcome is the same.
+    The leader dies either before replicating the decision, or after committing it but before replying. In both cases
+    the initiator resends the request to the next leader, and the transaction commits.
     """
     number = f"r12-{moment}"
     initiator = deployment.transfer(number, pause="before-decide")
-    assert initiator.said() == "waiting"
-    deployment.all_ready()
+    assert initiator.read_line() == "waiting"
+    deployment.wait_until_ready()
     leader = deployment.fleet.leader()
     leader.do("arm", moment=moment)
-    initiator.go_on()
-    assert initiator.said() == "committed"
-    assert leader.kill() == -signal.SIGKILL  # it has killed itself
+    initiator.resume()
+    assert initiator.read_line() == "committed"
+    assert leader.kill() == -signal.SIGKILL  # the leader has already killed itself
     (last,) = [line for line in deployment.fleet.logs()[leader.name].splitlines() if line.startswith("died:")]
     index, committed = (int(word.strip(",")) for word in (last.split()[4], last.split()[6]))
     assert f"decision {moment}" in last
     assert (committed >= index) == (moment == "committed")
-    deployment.await_end(number, EVERYWHERE, Bounds.told)
+    deployment.await_end(number, EVERYWHERE, Bounds.redelivery)
     deployment.fleet.restart(leader.name)
-    deployment.rest(initiator)
+    deployment.release(initiator)
 
 
 def test_leader_dies_at_any_moment(deployment: Deployment) -> None:
-    """During one transfer after another. Each is whole, and ends as its caller was told."""
+    """The leader is killed during a series of transfers. Each must be atomic and match the outcome its caller saw."""
     leader = deployment.fleet.leader()
     killer = threading.Timer(0.3, leader.kill)
     outcomes: dict[str, list[str]] = {}
@@ -433,7 +429,7 @@ def test_leader_dies_at_any_moment(deployment: Deployment) -> None:
         except TransactionAborted:
             outcomes[number] = NOWHERE
     killer.join()
-    deployment.await_ends(outcomes, Bounds.told)
+    deployment.await_ends(outcomes, Bounds.redelivery)
     assert places in outcomes.values()
     deployment.fleet.restart(leader.name)
 
@@ -460,7 +456,7 @@ def test_the_quorum_is_lost_before_the_decision(deployment: Deployment, monkeypa
         deployment.fleet.restart(name, wait=False)
     for name in victims:
         deployment.fleet.members[name].reply()
-    deployment.until(lambda: not deployment.prepared() and not deployment.pending(), Bounds.told + Bounds.decided)
+    deployment.until(lambda: not deployment.prepared() and not deployment.pending(), Bounds.redelivery + Bounds.decided)
     found = deployment.found("r14")
     assert found in (NOWHERE, ["first", "second", "vault"])
     deployment.await_end("r14", found, Bounds.decided)
@@ -469,22 +465,23 @@ def test_the_quorum_is_lost_before_the_decision(deployment: Deployment, monkeypa
 # -- the application
 
 
-def test_messages_come_again_in_another_order(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All messages to a service are sent again, backwards, after the transaction's end. Nothing happens."""
+def test_replayed_and_reordered_messages_have_no_effect(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sent: list[Request] = []
     original = RemoteParticipant._step
 
-    def noted(self: RemoteParticipant, *args: Any, **kwargs: Any) -> Request:
+    def recording(self: RemoteParticipant, *args: Any, **kwargs: Any) -> Request:
         sent.append(original(self, *args, **kwargs))
         return sent[-1]
 
-    monkeypatch.setattr(RemoteParticipant, "_step", noted)
+    monkeypatch.setattr(RemoteParticipant, "_step", recording)
     book(deployment, "r17-committed", EVERYWHERE)
     with pytest.raises(ZeroDivisionError), deployment.cluster.transaction(timeout=30):
         deployment.cluster.service("vault").book("r17-aborted", 1)
         raise ZeroDivisionError
     monkeypatch.undo()
-    deployment.await_end("r17-committed", EVERYWHERE, Bounds.told)
+    deployment.await_end("r17-committed", EVERYWHERE, Bounds.redelivery)
     sent = list({step.body: step for step in sent}.values())  # a step is repeated if its answer is late
     calls = [decode_service_call(step.body) for step in sent]
     begun = {call.gtid for call in calls if call.verb == Verb.CALL}  # recovery may still be finishing earlier ones
@@ -495,49 +492,49 @@ def test_messages_come_again_in_another_order(deployment: Deployment, monkeypatc
         late = Request(step.kind, step.body, monotonic_ms() + 10_000, target=step.target)
         return decode_service_reply((yield late)).status
 
-    told = [deployment.cluster._node.run(again(step)) for step in [*reversed(sent), *sent]]
-    answers = [Status.ENDED, Status.ENDED, Status.ENDED, Status.ENDED, Status.REFUSED]  # the first call of all
-    assert told == [*answers, *reversed(answers)]
-    deployment.await_end("r17-committed", EVERYWHERE, Bounds.told)
-    deployment.await_end("r17-aborted", NOWHERE, Bounds.told)
+    replies = [deployment.cluster._node.run(again(step)) for step in [*reversed(sent), *sent]]
+    # Only the very first call is refused.
+    answers = [Status.ENDED, Status.ENDED, Status.ENDED, Status.ENDED, Status.REFUSED]
+    assert replies == [*answers, *reversed(answers)]
+    deployment.await_end("r17-committed", EVERYWHERE, Bounds.redelivery)
+    deployment.await_end("r17-aborted", NOWHERE, Bounds.redelivery)
 
 
-def test_an_ignored_error_is_a_vote_of_no(deployment: Deployment) -> None:
-    """The application caught the error and went on."""
-    initiator = deployment.transfer("r19", does="ignore-error")
-    assert initiator.said() == "aborted vote-no"
-    deployment.await_end("r19", NOWHERE, Bounds.told)
-    deployment.rest(initiator)
+def test_an_ignored_sql_error_aborts_the_transaction(deployment: Deployment) -> None:
+    initiator = deployment.transfer("r19", action="ignore-error")
+    assert initiator.read_line() == "aborted vote-no"
+    deployment.await_end("r19", NOWHERE, Bounds.redelivery)
+    deployment.release(initiator)
 
 
 def test_a_forked_child_is_not_in_the_transaction(deployment: Deployment) -> None:
-    """All its calls are refused. Its end does not end the parent's transaction, which commits."""
-    initiator = deployment.transfer("r20", does="fork")
-    assert initiator.said() == "committed"
-    deployment.await_end("r20", EVERYWHERE, Bounds.told)
-    deployment.rest(initiator)
+    """The child's calls are refused, and its exit does not disturb the parent's transaction."""
+    initiator = deployment.transfer("r20", action="fork")
+    assert initiator.read_line() == "committed"
+    deployment.await_end("r20", EVERYWHERE, Bounds.redelivery)
+    deployment.release(initiator)
 
 
-def test_clocks_jump(deployment: Deployment) -> None:
-    """No wall clock aborts a transaction: not one, and not a quorum of them, which moves the date."""
+def test_clock_jumps_do_not_abort_a_transaction(deployment: Deployment) -> None:
+    """First only the leader's clock jumps. Then all clocks jump, which also moves the cluster's timestamps."""
     initiator = deployment.transfer("r21-one", pause="before-decide")
-    assert initiator.said() == "waiting"
+    assert initiator.read_line() == "waiting"
     deployment.fleet.leader().do("jump", ms=3_600_000)
-    initiator.go_on()
-    assert initiator.said() == "committed"
-    deployment.await_end("r21-one", EVERYWHERE, Bounds.told)
-    deployment.rest(initiator)
+    initiator.resume()
+    assert initiator.read_line() == "committed"
+    deployment.await_end("r21-one", EVERYWHERE, Bounds.redelivery)
+    deployment.release(initiator)
     initiator = deployment.transfer("r21-all", pause="before-decide")
-    assert initiator.said() == "waiting"
+    assert initiator.read_line() == "waiting"
     for member in deployment.fleet.members.values():
         member.do("jump", ms=3_600_000)
     deployment.until(lambda: deployment.date_ms() > wall_ms() + 3_000_000, Bounds.answer)
-    initiator.go_on()
-    assert initiator.said() == "committed"
-    deployment.await_end("r21-all", EVERYWHERE, Bounds.told)
+    initiator.resume()
+    assert initiator.read_line() == "committed"
+    deployment.await_end("r21-all", EVERYWHERE, Bounds.redelivery)
     for member in deployment.fleet.members.values():
         member.do("jump", ms=-3_600_000)
-    deployment.rest(initiator)
+    deployment.release(initiator)
     initiator = deployment.transfer("r21-back")
-    assert initiator.said() == "committed"
-    deployment.await_end("r21-back", EVERYWHERE, Bounds.told)
+    assert initiator.read_line() == "committed"
+    deployment.await_end("r21-back", EVERYWHERE, Bounds.redelivery)

@@ -1,4 +1,4 @@
-"""Both transports pass the common suite, with every kind of address."""
+"""Both transports pass the conformance suite with every kind of address."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.conformance.transport import TransportSuite, pump
 
 
 class Suite(TransportSuite):
-    """Also what the contract leaves to each transport."""
+    """The conformance suite, plus optional behaviour that both bundled transports provide."""
 
     def test_the_end_of_a_route_is_reported_without_a_reply(self) -> None:
         server, client, connection, route = self.open_route()
@@ -44,7 +44,7 @@ class TestTcp(Suite):
 
 
 class TestTcpOverIPv6(TestTcp):
-    """With literal IPv6 addresses."""
+    """The ZeroMQ transport with literal IPv6 addresses."""
 
     def endpoint(self) -> str:
         return "tcp://[::1]:0"
@@ -54,7 +54,7 @@ class TestTcpOverIPv6(TestTcp):
 
 
 class TestIpc(TestTcp):
-    """Over Unix sockets, as between an application and its node process."""
+    """The ZeroMQ transport over Unix sockets, as used between an application and its member's process."""
 
     @pytest.fixture(autouse=True)
     def _folder(self, tmp_path: Path) -> None:
@@ -68,5 +68,5 @@ class TestIpc(TestTcp):
     def dead_endpoint(self) -> str:
         return f"ipc://{self._path}/nobody.sock"
 
-    @pytest.mark.skip(reason="an ipc path has one listener with the first key: see coordlib_zmq.listen")
+    @pytest.mark.skip(reason="an ipc path has a single listener, which uses the first key; see coordlib_zmq.listen")
     def test_the_secret_can_be_rotated_one_node_at_a_time(self, acceptor: list[str], dialler: list[str]) -> None: ...

@@ -59,14 +59,14 @@ while True:  # the parent continues
 """
 
 
-class Family:
-    """A parent that listens and has a connection to our peer, and its forked child, which survives it."""
+class ForkedServer:
+    """A subprocess with connections to and from the test's transport, and a forked child that can outlive it."""
 
-    def __init__(self, listen_at: str, meet_at: str) -> None:
+    def __init__(self, listen_at: str, peer_at: str) -> None:
         self.peer = Station(ZmqTransport(_SETTINGS))
-        meeting = self.peer.transport.bind(meet_at)
+        peer_address = self.peer.transport.bind(peer_at)
         self.process = subprocess.Popen(
-            [sys.executable, "-c", _PARENT, listen_at, meeting],
+            [sys.executable, "-c", _PARENT, listen_at, peer_address],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -99,28 +99,28 @@ class Family:
 
 
 @pytest.fixture(params=["tcp", "ipc"])
-def family(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Family]:
+def forked(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ForkedServer]:
     if request.param == "tcp":
-        family = Family("tcp://127.0.0.1:0", "tcp://127.0.0.1:0")
+        forked = ForkedServer("tcp://127.0.0.1:0", "tcp://127.0.0.1:0")
     else:
-        family = Family(f"ipc://{tmp_path}/parent.sock", f"ipc://{tmp_path}/peer.sock")
-    yield family
-    family.close()
+        forked = ForkedServer(f"ipc://{tmp_path}/parent.sock", f"ipc://{tmp_path}/peer.sock")
+    yield forked
+    forked.close()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
-def test_peers_notice_the_parents_death_while_a_child_lives(family: Family) -> None:
-    """Connections of both directions end at once, and the address can be bound again."""
-    assert family.error == "forked"
-    assert family.peer.transport.send(family.connection, b"still there?")
-    pump(family.peer, until=lambda: b"yes" in family.peer.frames)
-    family.kill_parent()
-    pump(family.peer, until=lambda: family.peer.saw(ConnectionDown(family.connection)))
-    pump(family.peer, until=lambda: not family.peer.transport.reply(family.route, b"anybody?"))
-    assert family.child_is_alive()
+def test_peers_notice_the_parents_death_while_a_child_lives(forked: ForkedServer) -> None:
+    """The child must not keep the parent's incoming connections, outgoing connections or listening socket open."""
+    assert forked.error == "forked"
+    assert forked.peer.transport.send(forked.connection, b"still there?")
+    pump(forked.peer, until=lambda: b"yes" in forked.peer.frames)
+    forked.kill_parent()
+    pump(forked.peer, until=lambda: forked.peer.saw(ConnectionDown(forked.connection)))
+    pump(forked.peer, until=lambda: not forked.peer.transport.reply(forked.route, b"anybody?"))
+    assert forked.child_is_alive()
     successor = Station(ZmqTransport(_SETTINGS))
-    assert successor.transport.bind(family.bound) == family.bound
-    pump(successor, family.peer, until=lambda: family.peer.count(ConnectionUp(family.connection)) == 2)
+    assert successor.transport.bind(forked.bound) == forked.bound
+    pump(successor, forked.peer, until=lambda: forked.peer.count(ConnectionUp(forked.connection)) == 2)
     successor.transport.close()
 
 

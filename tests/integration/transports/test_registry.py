@@ -22,15 +22,14 @@ def test_both_transports_are_found() -> None:
     assert {"memory", "zmq"} <= set(registry.installed())
 
 
-def test_an_unknown_name_is_answered_with_the_known_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_an_unknown_name_lists_the_known_transports(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_entry_points", dict)
     with pytest.raises(TransportNotFound, match=r"'carrier-pigeon'.*memory, zmq") as caught:
         registry.find_transport("carrier-pigeon")
     assert caught.value.installed == ("memory", "zmq")
 
 
-def test_a_transport_of_another_package_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is known by its entry point. A package cannot replace the two transports of coordlib."""
+def test_an_entry_point_can_add_a_transport_but_not_replace_a_bundled_one(monkeypatch: pytest.MonkeyPatch) -> None:
     points = {name: EntryPoint(name, "coordlib_memory:MemoryTransport", "") for name in ("other", "zmq")}
     monkeypatch.setattr(registry, "_entry_points", lambda: points)
     assert MemoryTransport is registry.find_transport("other")
@@ -38,7 +37,7 @@ def test_a_transport_of_another_package_is_found(monkeypatch: pytest.MonkeyPatch
 
 
 def test_the_error_names_a_transport_that_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A broken installation is not a wrong name."""
+    """A broken installation must not look like a misspelled transport name."""
     broken = EntryPoint("broken", "no_such_package_anywhere:Transport", "")
     monkeypatch.setattr(registry, "_entry_points", lambda: {"broken": broken})
     with pytest.raises(TransportNotFound, match="no_such_package_anywhere"):
@@ -47,7 +46,7 @@ def test_the_error_names_a_transport_that_cannot_be_imported(monkeypatch: pytest
 
 
 def test_the_memory_transport_is_found_without_reading_metadata() -> None:
-    """`coordlib.local()` starts faster."""
+    """Reading package metadata would slow down the start of `coordlib.local()`."""
     code = (
         "import sys; from coordlib.wire.transport import find_transport; find_transport('memory'); "
         "assert 'importlib.metadata' not in sys.modules and 'zmq' not in sys.modules"

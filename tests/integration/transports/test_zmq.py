@@ -86,7 +86,6 @@ def test_other_endpoints_are_refused_with_an_example(endpoint: str) -> None:
 
 
 def test_the_bound_endpoint_has_the_real_port(server: Station) -> None:
-    """Port 0 asks for a free one. It works with one key and with several."""
     several = ZmqTransport(_settings(keys=[cluster_keys("new"), cluster_keys("old")]))
     for transport in (server.transport, several):
         bound = transport.bind("tcp://127.0.0.1:0")
@@ -96,7 +95,7 @@ def test_the_bound_endpoint_has_the_real_port(server: Station) -> None:
 
 
 class NameServer:
-    """Answers `socket.getaddrinfo` from a table, or not at all."""
+    """A replacement for `socket.getaddrinfo` that answers from a table, and blocks while `answers` is cleared."""
 
     def __init__(self) -> None:
         self.addresses: dict[str, list[str]] = {}
@@ -122,7 +121,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
 
 
 def test_a_lookup_imports_nothing() -> None:
-    """It runs in a thread. A fork in the middle of an import leaves the child without the module, for ever."""
+    """Lookups run on a thread, and a fork in the middle of an import would leave the child unable to use the module."""
     code = (
         "import sys; from coordlib_zmq.names import find_addresses; before = set(sys.modules); "
         "find_addresses('localhost'); assert set(sys.modules) == before"
@@ -138,7 +137,7 @@ def test_connecting_to_a_host_name_works(server: Station, client: Station) -> No
 
 @pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
 def test_a_host_name_may_have_only_an_ipv6_address(client: Station, names: NameServer, secrets: list[str]) -> None:
-    """For the member that listens there, and for those that connect. `*` listens for both versions of IP."""
+    """Both binding and connecting must work, and binding to `*` must accept IPv6 connections too."""
     names.addresses["six.example"] = ["::1"]
     for host in ("six.example", "*"):
         server = Station(ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets])))
@@ -149,7 +148,7 @@ def test_a_host_name_may_have_only_an_ipv6_address(client: Station, names: NameS
 
 
 def test_all_addresses_of_a_host_name_are_tried(server: Station, client: Station, names: NameServer) -> None:
-    """Nobody listens at the first one. A member listens at all addresses that belong to its machine."""
+    """Connecting moves on when an address refuses, and binding uses every address that belongs to this machine."""
     port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
     names.addresses["two.example"] = ["::1", "127.0.0.1"]
     connection = client.transport.connect(f"tcp://two.example:{port}")
@@ -162,8 +161,8 @@ def test_all_addresses_of_a_host_name_are_tried(server: Station, client: Station
         pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))  # noqa: B023
 
 
-def test_a_silent_name_server_disturbs_nobody(client: Station, names: NameServer) -> None:
-    """Frames of other connections arrive, and a known host is connected again at its last address."""
+def test_a_hung_name_server_does_not_block_other_connections(client: Station, names: NameServer) -> None:
+    """While lookups hang, a host that was resolved earlier is reconnected at its last known address."""
     names.addresses["known.example"] = ["127.0.0.1"]
     server = Station(ZmqTransport(_settings()))
     bound = server.transport.bind("tcp://127.0.0.1:0")
@@ -179,7 +178,7 @@ def test_a_silent_name_server_disturbs_nobody(client: Station, names: NameServer
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
     assert client.transport.send(connection, b"frame")
     pump(server, client, until=lambda: server.frames)
-    assert names.asked == 3  # one lookup of a host at a time
+    assert names.asked == 3  # each host has at most one lookup in progress
     assert client.failures() == []
     server.transport.close()
 
@@ -189,7 +188,7 @@ def test_a_silent_name_server_disturbs_nobody(client: Station, names: NameServer
 
 
 def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> None:
-    """Each attempt to connect asks for its address again. A name without an address is tried again, too."""
+    """Every connection attempt resolves the name again, even if the previous lookup failed."""
     server = Station(ZmqTransport(_settings()))
     port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
     connection = client.transport.connect(f"tcp://moves.example:{port}")
@@ -221,7 +220,7 @@ def test_the_error_explains_why_an_address_cannot_be_used(endpoint: str, word: s
 
 
 def test_the_socket_file_of_a_dead_process_is_replaced(server: Station, client: Station, tmp_path: Path) -> None:
-    """A crash leaves the file behind. The next start must work without help."""
+    """A crash leaves the socket file behind, and the next start must not need manual cleanup."""
     path = tmp_path / "node.sock"
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
@@ -233,7 +232,6 @@ def test_the_socket_file_of_a_dead_process_is_replaced(server: Station, client: 
 
 
 def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) -> None:
-    """A wrong path must not delete a file."""
     path = tmp_path / "notes.txt"
     path.write_text("keep me")
     with pytest.raises(StartError, match="not a socket"):
@@ -244,8 +242,11 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) ->
 # -- settings --------------------------------------------------------------------------------------
 
 
-def test_the_wrong_listener_of_two_costs_no_interval() -> None:
-    """Half of the first attempts fail. Fewer than 35 of 40 connections come up once in 100 million runs."""
+def test_reaching_the_listener_for_the_wrong_key_is_retried_immediately() -> None:
+    """
+    With two keys, half of all attempts reach the wrong listener. The chance that fewer than 35 of the 40 connections
+    come up is about 1 in 100 million.
+    """
     keys = [cluster_keys("new"), cluster_keys()]
     server = Station(ZmqTransport(_settings(keys=keys)))
     client = Station(ZmqTransport(_settings(reconnect_interval_ms=600_000, reconnect_interval_ms_max=600_000)))
@@ -262,25 +263,25 @@ def test_keys_are_required() -> None:
 
 
 def test_invalid_keys_and_limits_are_refused() -> None:
-    """The constructor raises and names the setting."""
     with pytest.raises(ConfigError, match="32 bytes"):
         ZmqTransport(TransportSettings(keys=[TransportKeys(b"x" * 32, b"x" * 31, b"x" * 32, b"x" * 32)]))
     with pytest.raises(ConfigError, match="bulk_queue_frames_max"):
         ZmqTransport(_settings(bulk_queue_frames_max=0))
 
 
-def test_the_constructor_opens_nothing() -> None:
-    """It opens no descriptor and starts no thread, so a module may call it during import."""
+def test_the_constructor_opens_no_descriptor_and_starts_no_thread() -> None:
+    """Applications may create a transport at import time."""
     descriptors, threads = set(os.listdir("/proc/self/fd")), set(threading.enumerate())
     transport = ZmqTransport(_settings())
-    # What earlier tests have left may end at any time.
+    # Compare as subsets, because descriptors and threads left by earlier tests may disappear at any time.
     assert set(os.listdir("/proc/self/fd")) <= descriptors
     assert set(threading.enumerate()) <= threads
     transport.close()
 
 
-def test_close_closes_every_descriptor(server: Station, client: Station) -> None:
-    """Also after failed and repeated connections, and after a wake-up before the first poll."""
+def test_close_leaks_no_descriptors_after_failed_connections_and_early_wake_ups(
+    server: Station, client: Station
+) -> None:
     bound = server.transport.bind("tcp://127.0.0.1:0")
     descriptors = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
@@ -297,7 +298,7 @@ def test_close_closes_every_descriptor(server: Station, client: Station) -> None
 
 
 def test_connections_can_be_opened_and_closed_quickly(server: Station, client: Station) -> None:
-    """libzmq releases a closed socket late. This must not disturb the next one."""
+    """libzmq releases a closed socket asynchronously, which must not disturb the next socket."""
     bound = server.transport.bind("tcp://127.0.0.1:0")
     for _ in range(300):
         client.transport.disconnect(client.transport.connect(bound))
@@ -308,7 +309,6 @@ def test_connections_can_be_opened_and_closed_quickly(server: Station, client: S
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 def test_without_free_descriptors_a_connection_is_retried(server: Station, client: Station, host: str) -> None:
-    """Neither connect nor poll raises."""
     bound = server.transport.bind("tcp://127.0.0.1:0")
     client.transport.poll(0)
     first = client.transport.connect(bound)
@@ -345,7 +345,6 @@ def test_an_idle_loop_sleeps(server: Station, client: Station) -> None:
 
 
 def test_many_wake_ups_take_one_system_call() -> None:
-    """A later wake-up works again."""
     waker = Waker()
     for _ in range(3):
         for _ in range(100):
@@ -398,8 +397,7 @@ def test_a_reused_descriptor_is_left_alone() -> None:
             other.sendall(b"still open")
 
 
-def test_only_our_own_connections_are_identified(tmp_path: Path) -> None:
-    """Not files, closed descriptors or sockets of the application."""
+def test_files_closed_descriptors_and_foreign_sockets_are_not_identified_as_connections(tmp_path: Path) -> None:
     with (tmp_path / "file").open("w") as file:
         assert identify(file.fileno(), lambda twin: True, 0.0) is None
         closed = file.fileno()
@@ -409,7 +407,7 @@ def test_only_our_own_connections_are_identified(tmp_path: Path) -> None:
 
 
 def test_undelivered_bytes_are_counted() -> None:
-    """A small rate is ignored, because an idle connection receives heartbeats."""
+    """A trickle of bytes is ignored, because even an idle connection receives heartbeats."""
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
         receiver, _ = listener.accept()
         with receiver:
@@ -434,14 +432,14 @@ def test_undelivered_bytes_are_counted() -> None:
             raw.take_delivered()
             raw.sample(1.0)
             assert raw.undelivered == 0
-            # Nobody has read these bytes, so they take no memory of libzmq.
+            # These bytes have not been read from the socket, so they use none of libzmq's memory.
             sender.sendall(b"x" * 50_000)
             raw.sample(1.0)
             assert raw.undelivered == 0
 
 
 def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
-    """If it claimed one of them as its own routing id, libzmq would abort the process."""
+    """If a peer claimed a future route as its own routing id, libzmq would abort the process."""
     code = """
 from tests.support.conformance.transport import cluster_keys
 from coordlib.wire.transport import ConnectionUp, FrameReceived, TransportSettings

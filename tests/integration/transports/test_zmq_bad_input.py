@@ -55,9 +55,10 @@ with cluster:
 
 
 @pytest.mark.slow
-def test_strangers_who_hold_connections_stop_nobody(tmp_path: Path) -> None:
+def test_a_flood_of_idle_connections_does_not_stop_a_member(tmp_path: Path) -> None:
     """
-    They open 400 a second, and hold more than the process can have. The log opens new files, and clients connect.
+    An attacker holds more connections than the member's descriptor limit allows. The member must still be able to open
+    log files and accept clients.
     """
     port = free_port()
     raise_limit()  # this process holds the other ends
@@ -100,7 +101,7 @@ def _open(**settings_: Any) -> Station:
 
 
 class Service:
-    """A listening transport with a good peer."""
+    """A listening transport, and a well-behaved peer that is connected to it."""
 
     def __init__(self, **settings_: Any) -> None:
         self.server = _open(**settings_)
@@ -147,7 +148,7 @@ def _raw(service: Service, data: bytes = b"") -> Iterator[socket.socket]:
 
 @contextlib.contextmanager
 def _libzmq(kind: int, keys: TransportKeys = _KEYS) -> Iterator[zmq.Socket[bytes]]:
-    """A plain libzmq socket with these keys. `kind` decides whether it connects or accepts."""
+    """Yield a plain libzmq socket that uses `keys`, as a CURVE server if `kind` is ROUTER and otherwise as a client."""
     context = zmq.Context()
     raw = context.socket(kind)
     raw.setsockopt(zmq.LINGER, 0)
@@ -194,7 +195,6 @@ def _libzmq(kind: int, keys: TransportKeys = _KEYS) -> Iterator[zmq.Socket[bytes
     ],
 )
 def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) -> None:
-    """The connection is closed and the failure reported."""
     with _raw(service, data) as raw:
         service.expect("handshake_failed")
         assert service.server.failures()[0].connection == 0
@@ -208,7 +208,7 @@ def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) 
 @pytest.mark.parametrize("data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"])
 @pytest.mark.parametrize("service", [{"handshake_timeout_ms": 150}], indirect=True, ids=["impatient"])
 def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Service, data: bytes) -> None:
-    """The report has its address. On a busy machine, first attempts of the good peer may have been too slow, too."""
+    """The number of failures is not fixed, because on a busy machine the good peer's handshake may time out too."""
     with _raw(service, data) as raw:
         host, port = raw.getsockname()
         report = HandshakeFailed(0, f"{host}:{port}", "no-handshake")
@@ -218,8 +218,7 @@ def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Ser
     service.check_the_good_peer()
 
 
-def test_an_unknown_client_key_is_refused(service: Service) -> None:
-    """Even if the client knows the server's public key."""
+def test_an_unknown_client_key_is_refused_even_with_the_right_server_key(service: Service) -> None:
     stranger = cluster_keys("another")
     keys = TransportKeys(_KEYS.server_public, b"", stranger.client_public, stranger.client_secret)
     with _libzmq(zmq.DEALER, keys) as raw:
@@ -231,14 +230,13 @@ def test_an_unknown_client_key_is_refused(service: Service) -> None:
 
 
 def test_the_client_learns_that_its_own_key_was_refused() -> None:
-    """The reason is not the one for a wrong server key."""
     stranger = cluster_keys("another")
     server = _open()
     bound = server.transport.bind("tcp://127.0.0.1:0")
     half_right = TransportKeys(_KEYS.server_public, bytes(32), stranger.client_public, stranger.client_secret)
     client = Station(ZmqTransport(TransportSettings(keys=[half_right], reconnect_interval_ms=20)))
     client.transport.connect(bound)
-    # It keeps trying. libzmq alone would give up after the first refusal.
+    # The transport keeps retrying, whereas libzmq would give up after the first refusal.
     pump(server, client, until=lambda: len(client.failures()) >= 3)
     assert {"refused-key"} == {each.reason for each in client.failures()}
     client.transport.close()
@@ -273,8 +271,9 @@ def test_arbitrary_bytes_never_raise(service: Service) -> None:
     ],
     ids=["an empty frame", "two frames", "two empty frames", "thousands of frames", "a frame a byte too long"],
 )
-def test_a_malformed_message_of_a_peer_is_dropped(service: Service, message: list[bytes], counter: str) -> None:
-    """Its next message is delivered."""
+def test_a_malformed_message_is_dropped_and_the_next_one_is_delivered(
+    service: Service, message: list[bytes], counter: str
+) -> None:
     with _libzmq(zmq.DEALER) as raw:
         raw.connect(service.bound)
         raw.send_multipart(message)
@@ -307,7 +306,7 @@ def test_a_stream_of_malformed_messages_does_not_block_the_caller(service: Servi
 
 
 def test_a_frame_far_above_the_limit_ends_the_connection(service: Service) -> None:
-    """libzmq closes it before allocating memory. The sender may connect again."""
+    """libzmq closes the connection before it allocates memory for the frame."""
     with _libzmq(zmq.DEALER) as raw:
         raw.setsockopt(zmq.RECONNECT_IVL, 10)
         raw.connect(service.bound)
@@ -327,7 +326,6 @@ def test_a_frame_far_above_the_limit_ends_the_connection(service: Service) -> No
     ids=["an empty frame", "three frames", "a frame a byte too long"],
 )
 def test_a_malformed_reply_is_dropped(message: list[bytes], counter: str) -> None:
-    """The same on connections that we have opened."""
     with _libzmq(zmq.ROUTER) as raw:
         client = _open()
         raw.bind("tcp://127.0.0.1:0")
@@ -353,7 +351,7 @@ def _forward(source: socket.socket, sink: socket.socket) -> None:
 
 @contextlib.contextmanager
 def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator[None]:
-    """Let `connect` reach an endpoint through a relay. That stops forwarding after 3 MB, and keeps both ends open."""
+    """Call `connect` with a relay to `endpoint` that stops forwarding after 3 MB but keeps both ends open."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
         near, _ = listener.accept()
@@ -393,7 +391,6 @@ def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Se
 
 
 def test_an_endless_reply_ends_the_connection() -> None:
-    """The same on connections that we have opened."""
     client = _open()
     with _libzmq(zmq.ROUTER) as raw, contextlib.closing(client.transport):
         raw.bind("tcp://127.0.0.1:0")
@@ -421,6 +418,6 @@ def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:
 
 def _pump_past_two_checks(endpoint: Station, until: Callable[[], bool]) -> None:
     pump(endpoint, until=until)
-    # The flood check uses the bytes that had arrived at the check before. Wait for two more checks.
+    # Each flood check looks at the bytes that had arrived by the previous check, so wait for two more.
     for _ in range(2):
         endpoint.events += endpoint.transport.poll(0.3)

@@ -113,7 +113,8 @@ def urlpatterns():  # as in a real project, the first request imports the views
 
     api = NinjaAPI()
     api.get("ninja")(lambda request: view(request))
-    return [path("rest", api_view()(view)), *(path(name, view) for name in ("plain", "bug", "returns")), path("", api.urls)]
+    plain_paths = [path(name, view) for name in ("plain", "bug", "returns")]
+    return [path("rest", api_view()(view)), *plain_paths, path("", api.urls)]
 
 settings.configure(
     ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="x", MIDDLEWARE=["__main__.in_transaction"],
@@ -128,5 +129,5 @@ print(*cluster.map("orders"))
 
 
 def test_only_a_django_view_that_returned_commits() -> None:
-    """This runs in a separate process, because Django's settings are global."""
+    """The application runs in a separate process, because Django's settings are global."""
     assert subprocess.check_output([sys.executable, "-c", DJANGO], text=True).split() == ["/returns"]

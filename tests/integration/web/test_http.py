@@ -1,4 +1,4 @@
-"""Transactions over HTTP, with real PostgreSQL: clients, middleware, and what a network does to requests."""
+"""Transactions over HTTP with a real PostgreSQL server: clients, middleware, and lost or duplicated requests."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_the_rows_of_caller_and_callee_commit_together_or_not_at_all(shop: Shop)
     assert shop.names() == ["order", "stock"]
 
 
-def test_a_request_outside_of_a_transaction_runs_as_ever(shop: Shop) -> None:
+def test_a_request_outside_a_transaction_commits_on_its_own(shop: Shop) -> None:
     assert VOTE_HEADER not in shop.client().post("/alone/200").headers
     assert shop.names() == ["alone"]
 
@@ -133,11 +133,11 @@ def test_sqlite_is_refused_before_and_after_an_export(shop: Shop, tmp_path: Any)
                 tx.enlist(local)
 
 
-# --- lost and doubled requests ----------------------------------------------------------------------------
+# --- lost and duplicated requests -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_an_execution_that_the_decision_does_not_list_is_rolled_back_also_after_forget(
+def test_a_duplicate_execution_is_rolled_back_even_after_the_transaction_has_finished(
     shop: Shop, is_killed: bool
 ) -> None:
     with shop.transaction() as tx:
@@ -186,8 +186,8 @@ def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> N
 def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The caller can see that the callee has not finished."""
-    monkeypatch.setattr("coordlib.txn.commit.RETRY_SECONDS", LONG)  # the caller does not wait for it
+    """Until recovery runs, the caller sees the callee in `tx.unfinished` and in the log output."""
+    monkeypatch.setattr("coordlib.txn.commit.RETRY_SECONDS", LONG)  # the caller must not wait for a retry
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
         shop.lose_memory()
@@ -200,8 +200,11 @@ def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
 def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_its_branch(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heard: list[str] = []
-    shop.also = lambda tx: (tx.on_commit(lambda: heard.append("commit")), tx.on_abort(lambda: heard.append("abort")))
+    hook_calls: list[str] = []
+    shop.also = lambda tx: (
+        tx.on_commit(lambda: hook_calls.append("commit")),
+        tx.on_abort(lambda: hook_calls.append("abort")),
+    )
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
         (callee,) = tx._scope.work.participants
@@ -213,7 +216,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     shop.inquire()
     shop.cluster.close()  # waits for the hooks
-    assert (shop.names(), heard) == (["stock"], ["commit"])
+    assert (shop.names(), hook_calls) == (["stock"], ["commit"])
 
 
 # --- headers ----------------------------------------------------------------------------------------------
@@ -249,7 +252,7 @@ def test_a_wrong_list_of_origins_is_refused(origins: Any) -> None:
 
 
 @pytest.mark.parametrize("library", ["httpx", "requests"])
-def test_only_listed_origins_take_part_also_after_a_redirect(shop: Shop, library: str) -> None:
+def test_only_listed_origins_take_part_even_after_a_redirect(shop: Shop, library: str) -> None:
     with serving(shop.app) as listed, serving(shop.app) as other:
         client: Any = requests.Session()
         client.trust_env = False
@@ -270,8 +273,8 @@ def test_only_listed_origins_take_part_also_after_a_redirect(shop: Shop, library
     assert shop.names() == ["a b", "café", "payment"]
 
 
-def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
-    """A second middleware makes it, or a service behind a gateway."""
+def test_an_inner_vote_is_included_in_the_outer_vote(shop: Shop) -> None:
+    """An inner vote can come from a second middleware, or from a service behind a gateway."""
     client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
     with shop.transaction():
         client.post("/nothing/404")
@@ -281,7 +284,7 @@ def test_a_vote_from_further_in_is_a_part_of_the_vote(shop: Shop) -> None:
     assert shop.names() == ["stock"]
 
 
-def test_a_handler_cannot_leave_the_transaction_by_mistake_with_another_handle(shop: Shop) -> None:
+def test_a_handler_cannot_accidentally_leave_the_transaction_through_another_cluster_object(shop: Shop) -> None:
     def use_other(tx: Any) -> None:
         with pytest.raises(coordlib.UsageError, match="cluster object of the middleware"), other.transaction():
             pass
@@ -319,7 +322,7 @@ def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
 def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(shop: Shop, layers: int) -> None:
     cluster, app = coordlib.AsyncCluster.local(), FastAPI()
     database = shop.postgres.make("shop")
-    for _ in range(layers):  # two, if it is mounted in another application
+    for _ in range(layers):  # an app that is mounted in another one has two layers
         app.add_middleware(ASGIMiddleware, cluster=cluster)
 
     async def server(*arguments: Any) -> None:
@@ -327,10 +330,10 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
 
     inner = httpx.ASGITransport(server, raise_app_exceptions=False)
     client = httpx.AsyncClient(base_url=ORIGIN, transport=AsyncTransport(ORIGIN, transport=inner))
-    heard: list[list[str]] = []
+    hook_calls: list[list[str]] = []
 
     async def hook() -> None:
-        heard.append(shop.names())
+        hook_calls.append(shop.names())
 
     @cluster.transactional(timeout=LONG)
     async def insert(name: str) -> None:
@@ -383,7 +386,7 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
 
     asyncio.run(main())
     assert shop.names() == ["a", "b", "background", "c", "hooked"]
-    assert ["hooked" in names for names in heard] == [True]
+    assert ["hooked" in names for names in hook_calls] == [True]
 
 
 # --- error handlers ---------------------------------------------------------------------------------------
@@ -404,7 +407,7 @@ def test_the_hooks_of_a_flask_callee_have_an_application_context(shop: Shop) -> 
 
 @pytest.mark.parametrize("owner", ["app", "blueprint"])
 @pytest.mark.parametrize("key", [Undo, Exception, 500])
-def test_an_exception_that_flask_answers_with_200_is_a_no(shop: Shop, owner: str, key: Any) -> None:
+def test_an_exception_that_flask_answers_with_200_votes_no(shop: Shop, owner: str, key: Any) -> None:
     app, blueprint = flask.Flask("shop"), flask.Blueprint("rows", "shop")
 
     @blueprint.post("/<name>")
@@ -426,7 +429,7 @@ def test_an_exception_that_flask_answers_with_200_is_a_no(shop: Shop, owner: str
 @pytest.mark.parametrize("layout", ["added", "wrapped", "mounted"])
 @pytest.mark.parametrize("key", [Undo, Exception, 409, "redirect"])
 @pytest.mark.parametrize("kind", [FastAPI, Starlette])
-def test_an_exception_that_starlette_answers_without_an_error_status_is_a_no(
+def test_an_exception_that_starlette_answers_without_an_error_status_votes_no(
     shop: Shop, kind: type[Starlette], key: Any, layout: str
 ) -> None:
     def insert(request: object) -> None:
@@ -440,7 +443,7 @@ def test_an_exception_that_starlette_answers_without_an_error_status_is_a_no(
         return await call_next(request)
 
     inner = kind(routes=[Route("/", insert)])
-    inner.add_middleware(BaseHTTPMiddleware, dispatch=pass_on)  # it sends the response from another task
+    inner.add_middleware(BaseHTTPMiddleware, dispatch=pass_on)  # sends the response from another task
     if key != "redirect":
         inner.add_exception_handler(key, answer if kind is FastAPI else lambda *_: Response("sorry"))
     app: Any = kind(routes=[Mount("", inner)]) if layout == "mounted" else inner
@@ -473,8 +476,8 @@ def test_fail_aborts_only_if_the_callee_has_written_and_dooms_any_other_transact
     assert shop.names() == []
 
 
-def test_a_commit_does_not_wait_for_a_thread_of_the_event_loop(shop: Shop) -> None:
-    """They may all be waiting for the rows or the connection of this transaction."""
+def test_a_commit_does_not_need_the_event_loops_default_executor(shop: Shop) -> None:
+    """All of the executor's threads may be waiting for this transaction's rows or connection."""
 
     async def main() -> None:
         loop, is_done = asyncio.get_running_loop(), threading.Event()
@@ -529,7 +532,7 @@ def handler500(request):
 urlpatterns = [path("<name>", view)]
 settings.configure(
     COORDLIB_HANDLE=cluster, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["a"], SECRET_KEY="x",
-    # The outer one keeps the inner one's vote.
+    # The outer middleware must preserve the inner one's vote.
     MIDDLEWARE=[*["coordlib.contrib.django.TransactionMiddleware"] * 2, "__main__.failing"],
 )
 client = httpx.Client(transport=Transport("http://a", transport=httpx.WSGITransport(get_wsgi_application())))
@@ -559,6 +562,6 @@ assert bare.post("http://a/stranger", headers={"Coordlib-Transaction": "x"}).sta
 
 
 def test_django_takes_part_under_wsgi_and_asgi(shop: Shop) -> None:
-    """In a process of its own, because Django's settings are global."""
+    """The application runs in a separate process, because Django's settings are global."""
     subprocess.run([sys.executable, "-c", DJANGO, shop.postgres.conninfo], check=True)
     assert shop.names() == ["alone_post_asgi", "alone_post_wsgi", "post_asgi a", "post_wsgi a"]

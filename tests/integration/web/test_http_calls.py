@@ -76,7 +76,7 @@ def test_independent_calls_commit_and_abort_together(shop: Shop) -> None:
     assert shop.names() == ["a", "b"]
 
 
-def test_a_declaration_covers_only_the_calls_in_its_own_block(shop: Shop) -> None:
+def test_independent_calls_covers_only_the_calls_in_its_own_block(shop: Shop) -> None:
     with pytest.raises(UsageError, match="was not sent"), shop.transaction():
         for name in "ab":
             with independent_calls():

@@ -97,12 +97,12 @@ class _Vault(Vault):
 CRASHES: Final[dict[str, Callable[[], None]]] = {
     "": lambda: None,
     "before-prepare": lambda: None,  # `Initiator.transfer` crashes inside the transaction block
-    "after-one-promise": _crash_after_first_prepare,
+    "after-first-prepare": _crash_after_first_prepare,
     "after-prepare": lambda: _crash_before(commit, "_commit_prepared_gen"),
     "after-decide": lambda: _crash_before(commit, "_finish_gen"),
     "host-called": lambda: _crash_before(_Vault, "before_booking"),
-    "host-promised": lambda: _crash_after(journal.JournalBranch, "prepare"),
-    "host-told": lambda: _crash_before(Vault, "commit"),
+    "host-prepared": lambda: _crash_after(journal.JournalBranch, "prepare"),
+    "host-before-commit": lambda: _crash_before(Vault, "commit"),
     "host-finished": lambda: _crash_after(journal.JournalResource, "deliver_outcome"),
 }
 
@@ -171,12 +171,12 @@ class Initiator:
                 connection = tx.enlist(self._databases[place])
                 cursor = connection.cursor()
                 cursor.execute("INSERT INTO transfers VALUES (%s, %s)", (number, change))
-                if options["does"] == "ignore-error":
+                if options["action"] == "ignore-error":
                     try:
                         cursor.execute("SELECT no_such_column")
                     except psycopg.Error:
                         pass
-        if options["does"] == "fork":
+        if options["action"] == "fork":
             self._fork(tx, options["places"])
 
     def _fork(self, tx: coordlib.Transaction, places: list[str]) -> None:

@@ -60,17 +60,17 @@ class Bounds:
         answer: The time allowed for one request. It normally takes milliseconds, but may take up to `request_timeout`.
         decided: The bound if the initiator dies after the decision.
         undecided: The bound if the initiator dies before the decision.
-        told: The bound if the initiator is alive, but its first attempt to deliver the decision fails.
+        redelivery: The bound if the initiator is alive, but its first attempt to deliver the decision fails.
     """
 
     answer = Timing().request_timeout_ms / 1000
-    look = agent.POLL_SECONDS
-    search = SEARCH_EVERY_MS / 1000 + look
-    ask = service_branches.ASK_EVERY_MS_MAX / 1000 + look
+    poll = agent.POLL_SECONDS
+    search = SEARCH_EVERY_MS / 1000 + poll
+    ask = service_branches.ASK_EVERY_MS_MAX / 1000 + poll
     detached = mariadb._DETACHED_S + search  # MariaDB needs one more recovery scan
     decided = max(ask, search + detached) + answer
     undecided = SESSION_TTL_SECONDS + decided
-    told = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
+    redelivery = recovery.TELL_MS / 1000 + recovery.PAUSE_SECONDS_MAX + answer
 
 
 class Process:
@@ -85,39 +85,39 @@ class Process:
             text=True,
         )
         self._is_open = False
-        self.tell(settings)
+        self.send(settings)
 
-    def tell(self, message: dict[str, Any]) -> None:
+    def send(self, message: dict[str, Any]) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps(message) + "\n")
         self._process.stdin.flush()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume the process from its pause point."""
-        self.tell({})
+        self.send({})
 
-    def said(self) -> str:
+    def read_line(self) -> str:
         """Return the next line that the process prints, or an empty string if it has exited."""
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
     def ready(self) -> Process:
         if not self._is_open:
-            assert self.said() == "open"
+            assert self.read_line() == "open"
             self._is_open = True
         return self
 
     def signal(self, number: signal.Signals) -> None:
         os.kill(self._process.pid, number)
 
-    def died(self) -> None:
+    def wait_for_crash(self) -> None:
         """Wait for the process to exit, and assert that it died of SIGKILL without printing anything more."""
-        assert self.said() == ""
+        assert self.read_line() == ""
         assert self._process.wait() == -signal.SIGKILL
 
     def kill(self) -> None:
         self._process.kill()
-        self.died()
+        self.wait_for_crash()
 
     @property
     def has_ended(self) -> bool:
@@ -144,11 +144,11 @@ class _PostgreSQLPlace:
         self.execute("CREATE TABLE transfers (number text PRIMARY KEY, amount bigint NOT NULL)")
 
     def execute(self, sql: str) -> list[Any]:
-        with psycopg.connect(self.where(), autocommit=True) as connection:
+        with psycopg.connect(self.address(), autocommit=True) as connection:
             cursor = connection.execute(sql)
             return cursor.fetchall() if cursor.description else []
 
-    def where(self, through: str = "") -> str:
+    def address(self, through: str = "") -> str:
         """Return the database's DSN. If `through` is given, the DSN points to that proxy socket."""
         dsn = self.server.dsn(self._name)
         return dsn.replace(str(self.server.directory), os.path.dirname(through)) if through else dsn
@@ -166,7 +166,7 @@ class _PostgreSQLPlace:
             self.execute(f"{verb} PREPARED '{gid}'")
 
     def resource(self, name: str) -> Any:
-        return PostgreSQL(name, self.where(), is_durable=False)
+        return PostgreSQL(name, self.address(), is_durable=False)
 
 
 class _MariaDBPlace:
@@ -184,7 +184,7 @@ class _MariaDBPlace:
 
     def connect(self, **parameters: Any) -> Any:
         """Connect with our own socket, as the driver does not close its socket after a refused attempt."""
-        connection = pymysql.connect(**self.where(), **parameters, defer_connect=True)
+        connection = pymysql.connect(**self.address(), **parameters, defer_connect=True)
         unix = socket.socket(socket.AF_UNIX)
         try:
             unix.connect(str(self.server.socket))
@@ -197,7 +197,7 @@ class _MariaDBPlace:
             raise
         return connection
 
-    def where(self, through: str = "") -> dict[str, Any]:
+    def address(self, through: str = "") -> dict[str, Any]:
         return self.server.options(self._name)
 
     def rows(self) -> dict[str, int]:
@@ -287,7 +287,7 @@ class Deployment:
             "session_ttl": SESSION_TTL_SECONDS,
             "search_every_ms": SEARCH_EVERY_MS,
             "databases": {
-                name: place.where("" if links is None else links.socket(role, name))
+                name: place.address("" if links is None else links.socket(role, name))
                 for name, place in self.databases.items()
             },
             "directory": str(self.directory / "vault"),
@@ -302,8 +302,8 @@ class Deployment:
             self._host = self._start("host")
         self._host.ready()
         if crash:
-            self._host.tell({"crash": crash})
-            assert self._host.said() == "armed"
+            self._host.send({"crash": crash})
+            assert self._host.read_line() == "armed"
         return self._host
 
     def transfer(
@@ -313,7 +313,7 @@ class Deployment:
         *,
         crash: str = "",
         pause: str = "",
-        does: str = "",
+        action: str = "",
         timeout: float = 30.0,
     ) -> Process:
         """Start a transfer and return its initiator, which next prints the outcome, or "waiting" if it pauses."""
@@ -321,20 +321,20 @@ class Deployment:
             self.host()
         process = self._idle.pop() if self._idle else self._start("initiator")
         process.ready()
-        process.tell(
-            {"number": number, "places": places, "crash": crash, "pause": pause, "does": does, "timeout": timeout}
+        process.send(
+            {"number": number, "places": places, "crash": crash, "pause": pause, "action": action, "timeout": timeout}
         )
         if crash:
             self._idle.append(self._start("initiator"))  # start the replacement early to save time
         return process
 
-    def all_ready(self) -> None:
+    def wait_until_ready(self) -> None:
         """Wait until all processes have started. Call this before injecting a fault."""
         self.host()
         for process in self._idle:
             process.ready()
 
-    def rest(self, process: Process) -> None:
+    def release(self, process: Process) -> None:
         """Return an initiator to the idle pool, so that the next transfer can reuse it."""
         self._idle.append(process)
 
