@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Settings, fixtures and hooks shared by all tests."""
 
 from __future__ import annotations
 
@@ -24,18 +24,22 @@ from tests.support.etcd import servers
 
 pytest.register_assert_rewrite("tests.support.conformance")
 
-# The same examples in each run, and no limit of time: the machine may be busy.
+# Generate the same examples in every run. Disable Hypothesis's time limits, because the machine may be busy.
 settings.register_profile(
     "repeatable", settings(), derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("repeatable")
 
-# With the default of 700 allocations, a test that builds a large structure spends a third of its time in collections.
+# At the default threshold, a test that builds a large structure spends a third of its time collecting garbage.
 gc.set_threshold(10_000)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """One line for each missing program. The reason of such a skip is "NAME is not installed: COMMAND"."""
+    """
+    Report how many tests were skipped for each missing program.
+
+    These skips are recognised by their reason, which has the form "NAME is not installed: COMMAND".
+    """
     skipped = terminalreporter.stats.get("skipped", [])
     reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
     missing = {reason: count for reason, count in reasons.items() if " is not installed: " in reason}
@@ -53,8 +57,12 @@ def small_heap() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def interrupts() -> Iterator[None]:
-    """A shell has what it starts in the background, and so all that this starts, ignore Ctrl-C. Some tests send it."""
+def enable_sigint() -> Iterator[None]:
+    """
+    Make sure that SIGINT is not ignored, because some tests send it.
+
+    A shell starts background jobs with SIGINT ignored, and their child processes inherit that setting.
+    """
     before = signal.getsignal(signal.SIGINT)
     if before is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -94,7 +102,7 @@ def etcd() -> Iterator[EtcdCluster]:
 
 @pytest.fixture
 def etcd_url(etcd: EtcdCluster) -> str:
-    """With a path for this test alone."""
+    """Return the URL of the shared etcd cluster, with a key prefix that is unique to this test."""
     return f"{etcd.url}/{os.urandom(8).hex()}"
 
 
@@ -123,9 +131,10 @@ def three_members(start_three_members: Callable[..., ThreeMembers]) -> ThreeMemb
 @pytest.fixture
 def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """
-    The end of a block waits for its services, even if the machine pauses.
+    Make commits and aborts wait up to 30 seconds for their participants.
 
-    By default it leaves them to recovery soon.
+    With the default timeouts, a brief stall of the machine would leave a participant to be finished by recovery, after
+    the test has already checked it.
     """
     for name in ("GRACE_MS", "ABORT_MS"):
         monkeypatch.setattr(f"coordlib.txn.commit.{name}", 30_000)
@@ -136,5 +145,5 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--cells",
         default="sample",
         choices=["sample", "rest", "all", "local", "members", "etcd", "shards"],
-        help="which cells of the contract suite run: see tests/contract/conftest.py",
+        help="which combinations of API and backend the contract suite runs on; see tests/contract/conftest.py",
     )

@@ -15,19 +15,19 @@ import coordlib
 from coordlib.sharding import shard_of, tag_of
 from tests.support.clusters import SECRET, ThreeMembers
 
-Kind = type[coordlib.Cluster] | type[coordlib.AsyncCluster]
+ClusterClass = type[coordlib.Cluster] | type[coordlib.AsyncCluster]
 SHARDS = 4
 
 
 @contextmanager
-def local(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """`local()`."""
+def local(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
+    """Yield an in-process cluster created by `local()`."""
     yield kind.local()
 
 
 @contextmanager
-def members(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """Three members on real sockets and files. The handle is that of a follower."""
+def members(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
+    """Start three members on real sockets and files, and yield the cluster object of a follower."""
     directory = request.getfixturevalue("tmp_path_factory").mktemp("members")
     three_members = ThreeMembers(directory)
     try:
@@ -39,27 +39,28 @@ def members(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
 
 
 @contextmanager
-def etcd(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """One member, whose log is in three real etcd servers."""
+def etcd(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
+    """Yield a single member that keeps its log in three real etcd servers."""
     url = request.getfixturevalue("etcd_url")
-    handle = kind("etcd", node="local", log=url, secret=SECRET, isolation="thread")
-    # It has no data_dir, so each hosted service would have to name a directory.
-    handle._node.journal_directory = str(request.getfixturevalue("tmp_path_factory").mktemp("journal"))
-    yield handle
+    cluster = kind("etcd", node="local", log=url, secret=SECRET, isolation="thread")
+    # This member has no data_dir. Give it a journal directory, so that hosted services need not specify their own.
+    cluster._node.journal_directory = str(request.getfixturevalue("tmp_path_factory").mktemp("journal"))
+    yield cluster
 
 
 @contextmanager
-def shards(kind: Kind, request: pytest.FixtureRequest) -> Iterator[Any]:
+def shards(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
     """
-    `local(shards=4)`. Names without braces behave as if all had the same part in braces, which is not on shard 0.
+    Yield an in-process cluster with four shards.
 
-    So tests can use several names in one atomic step. Streams stay on their own shard.
+    All names without a `{tag}` are routed to the same shard, so that tests can use several names in one atomic
+    operation. That shard is deliberately not shard 0. Streams stay on their usual shard.
     """
     tag = next(tag for tag in map(str, itertools.count()) if shard_of(tag, SHARDS))
     with patch("coordlib.api.routing.tag_of", lambda name, default: tag_of(name, default or tag)):
         yield kind.local(shards=SHARDS)
 
 
-BACKENDS: dict[str, Callable[[Kind, pytest.FixtureRequest], AbstractContextManager[Any]]] = {
+BACKENDS: dict[str, Callable[[ClusterClass, pytest.FixtureRequest], AbstractContextManager[Any]]] = {
     backend.__name__: backend for backend in (local, members, etcd, shards)
 }

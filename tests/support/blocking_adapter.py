@@ -1,11 +1,12 @@
 """
-Lets a test that is written for `Cluster` drive an `AsyncCluster`.
+An adapter that lets a test written for `Cluster` drive an `AsyncCluster`.
 
-An event loop runs on a thread of its own. `BlockingAdapter.wrap` gives a handle for asyncio the looks of the one for threads: a
-call runs in the loop, and its result is awaited there. `with` becomes `async with`, and `for` becomes `async for`.
+An event loop runs on a separate thread. `BlockingAdapter.wrap` gives an async object the interface of its blocking
+counterpart: each call is sent to the loop and awaited there. `with` becomes `async with`, and `for` becomes `async
+for`.
 
-Each calling thread has one task, because a task owns a lock as a thread does. Each call sees and changes the context
-variables of its caller, because the current transaction is one of them.
+Each calling thread gets its own task, because locks are owned by tasks in the async API and by threads in the blocking
+one. Context variables are copied to the task and back, because one of them holds the current transaction.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ import coordlib.types
 
 Job = tuple[Callable[[], Any], contextvars.Context, Future[Any]]
 DECORATORS = {"locked", "leader_only", "transactional"}
-AWAIT_THEIR_FUNCTIONS = {"before_commit", "on_commit", "on_abort", "barrier", "consumer_group"}
+TAKE_ASYNC_CALLBACKS = {"before_commit", "on_commit", "on_abort", "barrier", "consumer_group"}
 _MISSING = object()
 
 
 class BlockingAdapter:
-    """The event loop of one test."""
+    """Runs an event loop for one test, and executes blocking calls in that loop."""
 
     def __init__(self) -> None:
         self._started: Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = Future()
-        self._own = threading.local()
+        self._thread_state = threading.local()
         self._tasks: list[asyncio.Task[None]] = []
         self._proxies: dict[int, Proxy] = {}
         self._thread = threading.Thread(target=lambda: asyncio.run(self._main()), name="blocking-adapter")
@@ -49,41 +50,41 @@ class BlockingAdapter:
         await stop.wait()
 
     def close(self) -> None:
-        """Cancel all tasks, and end the loop."""
+        """Cancel all tasks and stop the loop."""
         self._loop.call_soon_threadsafe(self._stop.set)
         self._thread.join()
 
     def run_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run it in a new task, and wait for its end."""
+        """Run `coroutine` in a new task, and wait for it to finish."""
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def run(self, function: Callable[[], Any]) -> Any:
-        """Call the function in the task of this thread, and await its result if that is possible."""
+        """Call `function` in the calling thread's task, and await the result if it is awaitable."""
         if threading.current_thread() is self._thread:
             raise RuntimeError("a plain function that runs in the event loop cannot wait for the cluster")
-        if not hasattr(self._own, "jobs"):
-            self._own.jobs = asyncio.Queue[Job]()
-            self._loop.call_soon_threadsafe(self._begin, self._own.jobs, threading.current_thread().name)
+        if not hasattr(self._thread_state, "jobs"):
+            self._thread_state.jobs = asyncio.Queue[Job]()
+            self._loop.call_soon_threadsafe(self._start_task, self._thread_state.jobs, threading.current_thread().name)
         context, done = contextvars.copy_context(), Future[Any]()
-        self._loop.call_soon_threadsafe(self._own.jobs.put_nowait, (function, context, done))
+        self._loop.call_soon_threadsafe(self._thread_state.jobs.put_nowait, (function, context, done))
         done.exception()
         for variable, value in context.items():
             variable.set(value)
         return done.result()
 
-    def _begin(self, jobs: asyncio.Queue[Job], name: str) -> None:
+    def _start_task(self, jobs: asyncio.Queue[Job], name: str) -> None:
         self._tasks.append(asyncio.create_task(self._serve(jobs), name=name))
 
     async def _serve(self, jobs: asyncio.Queue[Job]) -> None:
         while not self._stop.is_set():
             function, context, done = await jobs.get()
             try:
-                done.set_result(await _within(context, _call(function)))
+                done.set_result(await _await_in_context(context, _call(function)))
             except BaseException as error:
                 done.set_exception(error)
 
     def wrap(self, value: Any) -> Any:
-        """A proxy for a handle for asyncio, always the same one. Any other value stays as it is."""
+        """Return the cached blocking proxy for an async object. Return any other value unchanged."""
         is_async = type(value).__name__.lstrip("_").startswith("Async")
         if not (is_async or isinstance(value, AsyncIterator | AbstractAsyncContextManager)):
             return value
@@ -95,12 +96,12 @@ class BlockingAdapter:
         return self._proxies.setdefault(id(value), kind(self, value))
 
     def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """`run` with arguments. Proxies among them become handles, and a handle that is returned becomes a proxy."""
+        """Call `function` in the event loop, unwrapping any proxies in the arguments and wrapping the result."""
         kwargs = {name: _unwrap(value) for name, value in kwargs.items()}
         return self.wrap(self.run(functools.partial(function, *map(_unwrap, args), **kwargs)))
 
     def decorate(self, decorator: Callable[..., Any], function: Any) -> Any:
-        """Give a plain function to a decorator for `async def`, and make the result a plain function again."""
+        """Apply a decorator that expects an `async def` to a blocking function, and return a blocking function."""
         decorated = decorator(_as_async(function))
         return functools.wraps(decorated)(functools.partial(self.call, decorated))
 
@@ -111,8 +112,8 @@ async def _call(function: Callable[[], Any]) -> Any:
 
 
 @types.coroutine
-def _within(context: contextvars.Context, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
-    """Await the coroutine in the present task, but with another context."""
+def _await_in_context(context: contextvars.Context, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
+    """Await `coroutine` in the current task, but run each of its steps in `context`."""
     step: Callable[[], Any] = functools.partial(coroutine.send, None)
     while True:
         try:
@@ -132,8 +133,9 @@ def _unwrap(value: Any) -> Any:
 
 def _as_async(value: Any) -> Any:
     """
-    Turn a plain function, or each one in a dict, into an `async def` that runs it on a thread, where it may use
-    proxies.
+    Convert a blocking function, or each function in a dict, to an `async def`.
+
+    The original function runs on a worker thread, where it can use proxies without blocking the event loop.
     """
     if type(value) is dict:
         return {key: _as_async(function) for key, function in value.items()}
@@ -148,7 +150,7 @@ def _as_async(value: Any) -> Any:
 
 
 class Proxy:
-    """A handle for asyncio that is used as one for threads. Private attributes are those of the handle."""
+    """A blocking view of an async object. Private attributes are passed through unchanged."""
 
     _adapter: BlockingAdapter
     _wrapped: Any
@@ -158,7 +160,7 @@ class Proxy:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """So that the library accepts a proxy within another object, as in `Put(proxy, key, value)`."""
+        """The wrapped object's class, so that the library accepts a nested proxy, as in `Put(proxy, key, value)`."""
         return type(self._wrapped)
 
     def __getattr__(self, name: str) -> Any:
@@ -175,7 +177,7 @@ class Proxy:
                 return adapter.decorate(found, *args)
             if name in DECORATORS and isinstance(self._wrapped, coordlib.AsyncCluster):
                 return functools.partial(adapter.decorate, found(*args, **kwargs))
-            if name in AWAIT_THEIR_FUNCTIONS:
+            if name in TAKE_ASYNC_CALLBACKS:
                 args = tuple(map(_as_async, args))
             return adapter.call(found, *args, **kwargs)
 
@@ -205,7 +207,7 @@ class Proxy:
 
 
 class MapProxy(Proxy):
-    """An `AsyncMap` has methods where a `Map` has operators."""
+    """A proxy that implements the operators of `Map` with the methods of `AsyncMap`."""
 
     def __getitem__(self, key: Any) -> Any:
         found = self.get(key, _MISSING)
@@ -232,7 +234,7 @@ class MapProxy(Proxy):
 
 
 class EventualMapProxy(Proxy):
-    """An `AsyncEventualMap` has the operators itself, because they do not wait."""
+    """A proxy that forwards operators directly. `AsyncEventualMap` supports them because they never block."""
 
     def __getitem__(self, key: Any) -> Any:
         return self._adapter.call(self._wrapped.__getitem__, key)

@@ -1,4 +1,4 @@
-"""Real members in the process of a test, and ways to look into a handle."""
+"""Helpers that run real members in the test process and inspect the internals of a cluster object."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from tests.support.programs import until
 SECRET = generate_secret(bytes)
 OTHER_SECRET = generate_secret(lambda size: b"x" * size)
 LONG_ELECTION_TIMEOUT = (3.0, 4.5)
-"""An election timeout that keeps the leader on a busy machine."""
+"""An election timeout long enough that a busy machine does not cause a change of leader."""
 LOCAL_OWNER = f"local.{os.getpid()}"
 
 
 def single_member(directory: Path | None, **changes: Any) -> dict[str, Any]:
-    """The arguments of `Cluster` for a cluster with one member, on a free port."""
+    """Return the `Cluster` arguments for a single-member cluster on a free port."""
     members = free_endpoints(["n1"])
     return {"name": "shop", "node": "n1", "members": members, "secret": SECRET, "data_dir": directory, **changes}
 
 
 def environment_of(directory: Path) -> dict[str, str]:
-    """The same as `single_member`, for `Cluster.from_env`."""
+    """Return the environment variables from which `Cluster.from_env` creates a single-member cluster."""
     return {
         "COORDLIB_CLUSTER": "shop",
         "COORDLIB_NODE": "n1",
@@ -55,20 +55,22 @@ def environment_of(directory: Path) -> dict[str, str]:
 
 
 def client_of(cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str = "", **options: Any) -> Any:
-    """Another handle with a session of its own, also for `local()`. It has not started."""
-    known = cluster._node.observer_settings
-    assert known is not None
-    endpoint = known.endpoints[-1] + suffix
-    return kind.connect(endpoint, cluster=known.cluster, secret=known.secrets, transport=known.transport, **options)
+    """Return an unstarted client of `cluster` that has its own session. This also works for `local()`."""
+    settings = cluster._node.observer_settings
+    assert settings is not None
+    endpoint = settings.endpoints[-1] + suffix
+    return kind.connect(
+        endpoint, cluster=settings.cluster, secret=settings.secrets, transport=settings.transport, **options
+    )
 
 
 def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
-    """The node that has the locks and maps, also if there are shards."""
+    """Return the cluster object's node. With shards, return the node that serves the test's locks and maps."""
     return shard_for(cluster._node, "any")
 
 
 def entries(cluster: coordlib.Cluster, node: Node | None = None) -> int:
-    """The number of entries in the log: of the shard that has the locks and maps, or of the given one."""
+    """Return the number of entries in the log of `node`, which defaults to `node_of(cluster)`."""
 
     def ask_gen() -> OpGen[int]:
         reply = yield Request(RequestKind.QUERY, Transactions.read.encode(), monotonic_ms() + 10_000)
@@ -78,33 +80,37 @@ def entries(cluster: coordlib.Cluster, node: Node | None = None) -> int:
 
 
 def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:
-    """The driver of a member that runs on a thread of this handle."""
+    """Return the driver of the member that `cluster` runs on a thread of this process."""
     driver: Any = node_of(cluster).driver
     return getattr(driver.supervisor, "member", None) or driver.supervisor._server.driver
 
 
 def elect(nodes: Mapping[str, coordlib.Cluster], leader: str) -> None:
-    """Launch the members of a new cluster. If they run on threads, `leader` campaigns without an election timeout."""
+    """Launch the members of a new cluster. If they run on threads, make `leader` campaign immediately."""
 
-    def hurry(member: Any, is_candidate: bool) -> None:
-        log = getattr(member._kernel, "raft_log", None)  # as soon as the cluster has formed
+    def skip_election_timeout(member: Any, is_candidate: bool) -> None:
+        log = getattr(member._kernel, "raft_log", None)  # None until the cluster has formed
         if log is not None and log.raft.term == 0:
-            log.raft._election.silent_until = 0  # it has promised nothing, so it may vote at once
+            log.raft._election.silent_until = 0  # a new member has promised no lease, so it may vote at once
             if is_candidate:
                 log.raft.campaign()
 
     drivers: dict[str, Any] = {name: node._node.launch() for name, node in nodes.items()}
     while not all(driver.view.session_id for driver in drivers.values()):
         for name, driver in drivers.items():
-            if driver.start_error:  # at the latest after `start_timeout`
+            if driver.start_error:  # set once `start_timeout` expires, so the loop always ends
                 raise driver.start_error
             if (server := driver.supervisor._server) and server.driver.has_opened:
-                server.driver.ask(partial(hurry, server.driver, name == leader), 30)
+                server.driver.ask(partial(skip_election_timeout, server.driver, name == leader), 30)
         time.sleep(0.02)
 
 
 def no_handover() -> AbstractContextManager[object]:
-    """Members on threads stop at once in this block. A leader without followers would try for seconds to hand over."""
+    """
+    Return a context in which members on threads stop without handing over leadership.
+
+    A leader whose followers have already stopped would otherwise keep trying for several seconds.
+    """
     return patch("coordlib.node.process.server.STOP_SECONDS", 0)
 
 
@@ -121,10 +127,10 @@ class ThreeMembers:
         arguments: dict[str, Any] = {"secret": SECRET, **self.settings, **settings}
         tuning = arguments.pop("tuning", Tuning())
         with patch.object(cluster_base, "Tuning", partial(replace, tuning)):
-            made: coordlib.Cluster = kind(
+            cluster: coordlib.Cluster = kind(
                 "three_members", node=name, members=self.members, data_dir=self.directory / name, **arguments
             )
-        return made
+        return cluster
 
     def start(
         self, names: Sequence[str] = ("n1", "n2", "n3"), *, kinds: Mapping[str, Any] = {}, leader: str = ""
@@ -133,15 +139,15 @@ class ThreeMembers:
         Form a new cluster. Members on threads do not wait for an election timeout.
 
         Args:
-            kinds: The class of a member's handle, if that is not `Cluster`.
-            leader: It campaigns at once. By default any member.
+            kinds: The class of each member's cluster object, by name. The default is `Cluster`.
+            leader: The member that campaigns first. The default is a random one.
         """
         self.members = free_endpoints(names)
         self.nodes = {name: self.make(name, kinds.get(name, coordlib.Cluster)) for name in names}
         elect(self.nodes, leader or random.choice(names))
 
     def restart(self, names: Sequence[str]) -> None:
-        """Start closed members again, from their disks."""
+        """Restart closed members from their data directories."""
         for name in names:
             self.nodes[name] = self.make(name)
             self.nodes[name].start(wait=False)
@@ -150,14 +156,14 @@ class ThreeMembers:
 
     @property
     def leader(self) -> str:
-        """The running member that leads. Waits for the end of an election."""
+        """The name of the current leader. Reading it blocks while an election is in progress."""
         leaders: list[str] = []
 
-        def look() -> bool:
+        def has_one_leader() -> bool:
             leaders[:] = [name for name, node in self.nodes.items() if node.stats().get("role") == "leader"]
             return len(leaders) == 1
 
-        until(look)
+        until(has_one_leader)
         return leaders[0]
 
     def connect(self, **settings: Any) -> coordlib.Cluster:
@@ -171,13 +177,17 @@ class ThreeMembers:
                 node._node.close(timeout)
 
     def discard(self) -> None:
-        """Stop at once, at the end of a test. The last members have no quorum, and nobody to hand over to."""
+        """Stop all members at the end of a test, without waiting for a quorum or a leadership handover."""
         with no_handover():
             self.close(timeout=0)
 
 
 def assert_start_fails(cluster: coordlib.Cluster, cause: str) -> None:
-    """The error at the start timeout names the cause. That timeout begins when the node has had the time to find it."""
+    """
+    Assert that starting `cluster` raises a `StartError` that mentions `cause`.
+
+    First wait until the node has detected the cause, so that a short start timeout cannot expire too early.
+    """
     with closing(cluster):
         cluster.start(wait=False)
         until(lambda: cause in str(cluster.stats()))

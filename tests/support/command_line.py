@@ -22,7 +22,7 @@ def free_endpoint() -> str:
 
 
 class Members:
-    """Members of the cluster "shop", by name."""
+    """The members of a cluster named "shop", running on threads of the test process."""
 
     def __init__(self, names: list[str], directory: Path, shards: int = 1) -> None:
         self.shards = shards
@@ -76,8 +76,18 @@ class Members:
         }
 
 
+def start_members(names: list[str], directory: Path) -> Members:
+    """Start a new cluster, and wait until all of its members are ready."""
+    members = Members(names, directory)
+    members.clusters = {name: members.make(name) for name in names}
+    elect(members.clusters, random.choice(names))
+    for cluster in members.clusters.values():
+        cluster.start()
+    return members
+
+
 class CommandLine:
-    """Runs `coordlib` in this process. `errors` has the standard error of the last command."""
+    """Runs the `coordlib` command in this process. `errors` holds the standard error of the last command."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
         self._monkeypatch = monkeypatch
@@ -85,12 +95,12 @@ class CommandLine:
         self.errors = ""
 
     def set(self, **settings: object) -> None:
-        """Put settings into the environment."""
+        """Set a `COORDLIB_*` environment variable for each keyword argument."""
         for name, value in settings.items():
             self._monkeypatch.setenv(f"COORDLIB_{name.upper()}", str(value))
 
     def use(self, members: Members, node: str = "") -> None:
-        """Let commands find this cluster. With `node`, they run on the host of that member."""
+        """Point later commands at `members`. If `node` is given, they behave as if run on that member's host."""
         for name, value in members.environment.items():
             self._monkeypatch.setenv(name, value)
         if node:
@@ -104,15 +114,6 @@ class CommandLine:
         return output.rstrip()
 
     def refusal(self, line: str) -> str:
-        """Run a command that must fail without a result, and return its message."""
+        """Run a command that must exit with code 2 and empty standard output, and return its error message."""
         assert self(line, 2) == ""
         return self.errors
-
-
-def start_members(names: list[str], directory: Path) -> Members:
-    members = Members(names, directory)
-    members.clusters = {name: members.make(name) for name in names}
-    elect(members.clusters, random.choice(names))
-    for cluster in members.clusters.values():
-        cluster.start()
-    return members

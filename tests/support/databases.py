@@ -1,12 +1,11 @@
-"""A PostgreSQL or MariaDB database for one test. The fixtures `postgres`, `maria` and `db` make them."""
+"""PostgreSQL and MariaDB test databases, as provided by the `postgres`, `maria` and `db` fixtures."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
 from typing import Any, Generic, TypeVar
 
@@ -26,11 +25,13 @@ from tests.support.programs import pause, until
 T = TypeVar("T")
 R = TypeVar("R", PostgreSQL, MariaDB)
 S = TypeVar("S", bound=Resource)
+ServerT = TypeVar("ServerT", bound=DatabaseServer)
 
+IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
 CLUSTER = cluster_tag(b"shop")
 INSERT = "INSERT INTO item VALUES (%s)"
 
-_minter = GtidMinter()  # shared: the servers keep names of all tests
+_minter = GtidMinter()  # shared, because ids must be unique across all tests that use a server
 
 
 def new_gtid() -> bytes:
@@ -38,7 +39,7 @@ def new_gtid() -> bytes:
 
 
 def names(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes, Callable[[], float]]:
-    """The gtid, the bqual and the timeout of a new branch, as an initiator gives them to a resource."""
+    """Return the gtid, bqual and timeout function that an initiator passes to `resource` to begin a branch."""
     return new_gtid(), BranchName(resource.tag, node_tag("n1"), 1).pack(), lambda: seconds
 
 
@@ -54,7 +55,11 @@ def sql(connection: Any, text: str, *parameters: object) -> list[Any]:
 
 
 def when_free(work: Callable[[], T]) -> T:
-    """Repeat a call while the server still works on the branch, or has not noticed the end of its connection."""
+    """
+    Call `work` until it stops raising `ResourceBusy`, and return its result.
+
+    A branch is busy while the server is still working on it, or has not yet noticed that its connection has closed.
+    """
     results: list[T] = []
 
     def attempt() -> list[T]:
@@ -68,12 +73,14 @@ def when_free(work: Callable[[], T]) -> T:
 
 class Database(Generic[R]):
     """
-    Its table `item` is empty at the start. At the end, its resources are closed, and nothing may be prepared.
+    A database for one test, with an empty table named `item`.
+
+    Closing the database closes its resources and asserts that no prepared transaction is left.
 
     Attributes:
-        look: An observer's connection.
-        url: For SQLAlchemy.
-        stack: Is closed at the end.
+        look: An autocommit connection through which the test inspects the database.
+        url: The SQLAlchemy URL.
+        stack: Cleanup actions that run when the database is closed.
     """
 
     server: DatabaseServer
@@ -93,7 +100,7 @@ class Database(Generic[R]):
         assert left == []
 
     def open(self, name: str = "orders", cluster: bytes = CLUSTER, **options: Any) -> R:
-        """Another resource for this database, without a running cluster."""
+        """Create and open a resource for this database, without registering it with a cluster."""
         resource: R = self.stack.enter_context(closing(self.make(name, **options)))
         resource.open(cluster)
         return resource
@@ -103,7 +110,7 @@ class Database(Generic[R]):
         return self.open()
 
     def register(self, cluster: coordlib.Cluster, resource: S) -> S:
-        """Give a resource to a cluster. The cluster is closed first: its recovery would connect again."""
+        """Register `resource`. On cleanup, close `cluster` first so that its recovery agent cannot reconnect."""
         self.stack.callback(resource.close)  # type: ignore[attr-defined]
         self.stack.callback(cluster.close)
         return cluster.resource(resource)
@@ -113,7 +120,7 @@ class Database(Generic[R]):
         return resource.begin(*names(resource))
 
     def written(self, name: str = "a", resource: Any = None) -> Any:
-        """A branch that has inserted a row."""
+        """Begin a branch, insert a row named `name`, and return the branch."""
         branch = self.begin(resource)
         sql(branch.connection, INSERT, name)
         return branch
@@ -130,39 +137,44 @@ class Database(Generic[R]):
         self.server.restart()
         self.look = self.connect(autocommit=True)
 
-    # -- The servers differ in these.
+    # -- Implemented separately for each server
 
     def connect(self, **options: Any) -> Any:
-        """A connection of the application."""
+        """Open a plain driver connection, as an application would."""
         raise NotImplementedError
 
     def make(self, name: str = "orders", **options: Any) -> R:
-        """A resource that is not open."""
+        """Create a resource for this database without opening it."""
         raise NotImplementedError
 
     def prepared(self) -> list[str]:
-        """The names of all prepared transactions of the server, as SQL writes them."""
+        """Return the ids of all prepared transactions on the server, quoted for use in SQL."""
         raise NotImplementedError
 
     def end_by_hand(self, verb: str, branch: Any = None) -> None:
         """
-        COMMIT or ROLLBACK all prepared transactions, as an administrator.
+        Commit or roll back all prepared transactions, as an administrator would.
 
-        MariaDB needs the `branch`, if it is connected.
+        Args:
+            verb: "COMMIT" or "ROLLBACK".
+            branch: The prepared branch, if it is still connected. MariaDB then accepts the statement only on that
+                branch's connection.
         """
         raise NotImplementedError
 
     def session_of(self, connection: Any) -> int:
-        """The server's number for a connection."""
+        """Return the server's session id for `connection`."""
         raise NotImplementedError
 
     def disconnect(self, session: int) -> None:
-        """Let the server end a connection."""
+        """Make the server terminate a session."""
         raise NotImplementedError
 
     def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
         """
-        End the branch's connection at "prepare" or "commit": before the server gets the statement, or after it has run.
+        Arrange for the branch to lose its connection at `step`, which is "prepare" or "commit".
+
+        If `is_done` is true, the server executes the statement first. Otherwise it never receives the statement.
         """
         raise NotImplementedError
 
@@ -258,6 +270,8 @@ Either = Postgres | Maria
 
 
 class Clock:
+    """A fake clock, in seconds, that the test advances by changing `now`."""
+
     def __init__(self) -> None:
         self.now = 1000.0
 
@@ -265,9 +279,9 @@ class Clock:
         return self.now
 
 
-@contextlib.contextmanager
+@contextmanager
 def stopped(process: int, clock: Clock) -> Iterator[None]:
-    """Stop a process, and let the transactions' timeout pass."""
+    """Pause a process for the duration of the block, and advance `clock` past the transaction timeout."""
     pause(process)
     clock.now += 100
     try:

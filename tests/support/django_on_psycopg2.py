@@ -1,8 +1,9 @@
 """
 Importing this module makes Django use psycopg2, although psycopg 3 is installed.
 
-Django chooses its driver once per process. To run tests this way: `python -m pytest -p
-tests.support.django_on_psycopg2`.
+Django chooses its driver once per process. To run tests this way:
+
+    python -m pytest -p tests.support.django_on_psycopg2
 """
 
 import sys

@@ -41,7 +41,7 @@ class Application:
         self.register()
 
     def register(self, *, early_listeners: bool = False, **engine_options: Any) -> None:
-        """Replace the engine by a new one."""
+        """Create and register a new engine, replacing the current one."""
         self.engine = create_engine(self.url, **engine_options)
         self.db.stack.callback(self.engine.dispose)
         resource = SQLAlchemy("orders", self.engine, is_durable=False, early_listeners=early_listeners)

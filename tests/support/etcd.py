@@ -1,4 +1,4 @@
-"""Real etcd for tests. They are skipped if it is not installed. With REQUIRE_ETCD=1 they fail instead."""
+"""Real etcd servers for tests."""
 
 from __future__ import annotations
 
@@ -12,30 +12,32 @@ import trustme
 
 from coordlib.testing.etcd import EtcdCluster
 
-
-def require_etcd() -> None:
-    if not (shutil.which("etcd") and shutil.which("etcdctl")):
-        end = pytest.fail if os.environ.get("REQUIRE_ETCD") == "1" else pytest.skip
-        end("etcd is not installed: apt-get install etcd-server etcd-client")
-
-
-def servers(*options: str, count: int = 3) -> EtcdCluster:
-    require_etcd()
-    if count == 1:
-        options += ("--heartbeat-interval=10", "--election-timeout=100")  # it starts sooner
-    return EtcdCluster(*options, count=count)
-
-
-def etcdctl(etcd: EtcdCluster, command: str, typed: str = "") -> str:
-    arguments = ["etcdctl", f"--endpoints={etcd.servers[0].address}", *command.split()]
-    return subprocess.check_output(arguments, input=typed, text=True, timeout=30)
-
-
 PASSWORD = "open-sesame"
 
 
+def require_etcd() -> None:
+    """Skip the test if etcd is not installed, or fail it if REQUIRE_ETCD=1."""
+    if not (shutil.which("etcd") and shutil.which("etcdctl")):
+        skip_or_fail = pytest.fail if os.environ.get("REQUIRE_ETCD") == "1" else pytest.skip
+        skip_or_fail("etcd is not installed: apt-get install etcd-server etcd-client")
+
+
+def servers(*options: str, count: int = 3) -> EtcdCluster:
+    """Return an unstarted cluster of `count` etcd servers, which are given `options` on their command line."""
+    require_etcd()
+    if count == 1:
+        options += ("--heartbeat-interval=10", "--election-timeout=100")  # for a faster start
+    return EtcdCluster(*options, count=count)
+
+
+def etcdctl(etcd: EtcdCluster, command: str, stdin: str = "") -> str:
+    """Run an etcdctl command against the first server, and return its output."""
+    arguments = ["etcdctl", f"--endpoints={etcd.servers[0].address}", *command.split()]
+    return subprocess.check_output(arguments, input=stdin, text=True, timeout=30)
+
+
 class Secured:
-    """A server with TLS, client certificates, and a user who may use only the keys of the cluster "shop"."""
+    """An etcd server with TLS, client certificates, and a user restricted to the keys of the cluster "shop"."""
 
     def __init__(self, etcd: EtcdCluster, files: str) -> None:
         self.etcd, self._files = etcd, files
@@ -48,10 +50,10 @@ class Secured:
         self.etcdctl("user grant-role me shop")
         self.etcdctl("auth enable")
 
-    def etcdctl(self, command: str, typed: str = "") -> str:
+    def etcdctl(self, command: str, stdin: str = "") -> str:
         files = self._files
         return etcdctl(
-            self.etcd, f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}", typed
+            self.etcd, f"--user=root:root --cacert={files}/ca --cert={files}/pem --key={files}/pem {command}", stdin
         )
 
 
@@ -60,6 +62,9 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
     files, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
     authority.cert_pem.write_to_path(files / "ca")
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(files / "pem")
-    options = f"--cert-file={files}/pem --key-file={files}/pem --trusted-ca-file={files}/ca --client-cert-auth --bcrypt-cost=4"
+    options = (
+        f"--cert-file={files}/pem --key-file={files}/pem --trusted-ca-file={files}/ca "
+        "--client-cert-auth --bcrypt-cost=4"
+    )
     with servers(*options.split(), count=1) as etcd:
         yield Secured(etcd, str(files))

@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 
 def fork_without_hooks() -> int:
-    """Fork in C, as uWSGI does. Only for a process whose other threads do not run Python code."""
+    """Fork from C, as uWSGI does, bypassing Python's fork hooks. No other thread may be running Python code."""
     return int(ctypes.PyDLL(None).fork())
 
 
 def in_child(check: Callable[[], object], fork: Callable[[], int] = os.fork) -> None:
-    """Run a check in a forked child. Fail if it fails."""
+    """Call `check` in a forked child, and fail the test if it raises an exception."""
     reader, writer = os.pipe()
     child = fork()
     if not child:

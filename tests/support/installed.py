@@ -1,4 +1,4 @@
-"""Use an installed coordlib without any extra. `.ci/wheel` runs this on each Python."""
+"""A smoke test of coordlib installed without extras. `.ci/wheel` runs it on each supported Python version."""
 
 import asyncio
 import faulthandler
@@ -72,7 +72,7 @@ def in_a_real_cluster() -> None:
 
 
 def in_a_simulation() -> None:
-    """The simulator replaces parts of the standard library, so it depends most on the version of Python."""
+    """Run the simulator, which is sensitive to the Python version because it patches the standard library."""
     with Simulation(seed=1) as sim:
         applications = [sim.start("n1", with_threads), sim.start("worker", with_tasks)]
         sim.run_until(lambda: all(application.is_done for application in applications), seconds=30)

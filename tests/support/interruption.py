@@ -1,4 +1,4 @@
-"""Interrupt an operation at a line, as a signal handler does."""
+"""Interrupt an operation at a chosen point, as a signal handler would."""
 
 from __future__ import annotations
 
@@ -11,20 +11,21 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-# Python runs signal handlers at calls and where loops begin again, and so never before such a line.
-# The line of a `with` is also traced at the end of its block, just before the lock is released.
+# Lines before which no signal handler can run, because Python checks for signals only at calls and backward jumps.
+# `with` is listed because its line is traced again at the end of the block, just before the lock is released.
 _WITHOUT_CALL = re.compile(r"\s*(return( \w+)?|with self\._?lock:)$")
 
 
 class Signal(Exception):
-    """What a signal handler raises."""
+    """The exception that the tests' signal handlers raise."""
 
 
 def interrupted(operation: Callable[[], object], line: int, handler: Callable[[], object]) -> bool:
     """
-    Run an operation, with a signal handler before that line of the API or of eventual maps.
+    Run `operation`, and call `handler` just before the `line`-th line that it executes.
 
-    False: it has fewer lines.
+    Only lines in `coordlib.api` and `coordlib.eventual` are counted. Return False if the operation finished before
+    reaching that line.
     """
     left, before = line, sys.gettrace()
 
@@ -55,34 +56,38 @@ def _is_minting(frame: FrameType) -> bool:
 
 
 class InterruptAt:
-    """A trace function that runs a signal handler at the n-th point where the interpreter checks for signals."""
+    """
+    A trace function that runs a signal handler at the n-th point where the interpreter checks for signals.
+
+    Only frames for which `is_traced` returns True are counted. By default, these are the frames of the id minter.
+    """
 
     def __init__(
         self,
         nth: int,
-        is_meant: Callable[[FrameType], bool] = _is_minting,
+        is_traced: Callable[[FrameType], bool] = _is_minting,
         handler: Callable[[int, FrameType], object] = signal.default_int_handler,
     ) -> None:
-        self._is_meant = is_meant
+        self._is_traced = is_traced
         self._handler = handler
         self._left = nth
-        self._last: dict[FrameType, str] = {}
+        self._last_opcode: dict[FrameType, str] = {}
         self.reached = False
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> Any:
-        if event == "call" and frame.f_back in self._last:
-            self._last[frame.f_back] = ""  # after calls of Python code it does not check
-        if not self._is_meant(frame) or self.reached:
+        if event == "call" and frame.f_back in self._last_opcode:
+            self._last_opcode[frame.f_back] = ""  # there is no check for signals when a Python function returns
+        if not self._is_traced(frame) or self.reached:
             return None
         frame.f_trace_opcodes = True
         if event == "opcode":
-            last = self._last.get(frame, "RESUME")
-            self._last[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            # Not after JUMP_BACKWARD_NO_INTERRUPT, which is the loop of `yield from`.
+            last = self._last_opcode.get(frame, "RESUME")
+            self._last_opcode[frame] = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+            # JUMP_BACKWARD_NO_INTERRUPT, which `yield from` uses for its loop, does not check for signals.
             if last.startswith(("RESUME", "CALL")) or last == "JUMP_BACKWARD":
                 self._left -= 1
             if self._left == 0:
                 self.reached = True
-                self._last.clear()  # it keeps the frames alive
+                self._last_opcode.clear()  # do not keep the frames alive
                 self._handler(signal.SIGINT, frame)
         return self

@@ -14,14 +14,24 @@ from coordlib.testing import Simulation
 from tests.support.clusters import member_of, node_of
 from tests.support.programs import until
 
+Make = Callable[..., Any]
+KINDS: dict[str, Make] = {
+    "lock": lambda cluster, **options: cluster.lock("a", **options),
+    "rlock": lambda cluster, **options: cluster.rlock("a", **options),
+    "reader": lambda cluster, **options: cluster.rwlock("a", **options).read(),
+    "semaphore": lambda cluster, **options: cluster.semaphore("a", 2, **options),
+    "multilock": lambda cluster, **options: cluster.multilock(["b", "a"], **options),
+}
+every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
+
 
 def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:
-    """Wait until the lock has so many waiters in the cluster."""
+    """Wait until the cluster reports `count` waiters for `lock`."""
     until(lambda: lock.info().waiters == count)
 
 
 def lose_session(cluster: coordlib.Cluster) -> None:
-    """End the session in the cluster and in this process. Its locks are free at once."""
+    """Expire the session both in the cluster and in this process, which releases its locks immediately."""
     if cluster.stats()["leader"] != "local":  # only the leader can end a session
         cluster.transfer_leadership("local")
     driver: Any = node_of(cluster).driver
@@ -32,18 +42,7 @@ def lose_session(cluster: coordlib.Cluster) -> None:
 
 
 def run_simulated(main: Callable[..., Any]) -> None:
-    """Run it on a cluster of one member, where time costs nothing."""
+    """Run `main` to completion on a simulated single-member cluster, where waiting takes no real time."""
     with Simulation(1, members=1, session_ttl=100) as sim:
         application = sim.start("n1", main)
         sim.run_until(lambda: application.is_done, seconds=1000)
-
-
-Make = Callable[..., Any]
-KINDS: dict[str, Make] = {
-    "lock": lambda cluster, **options: cluster.lock("a", **options),
-    "rlock": lambda cluster, **options: cluster.rlock("a", **options),
-    "reader": lambda cluster, **options: cluster.rwlock("a", **options).read(),
-    "semaphore": lambda cluster, **options: cluster.semaphore("a", 2, **options),
-    "multilock": lambda cluster, **options: cluster.multilock(["b", "a"], **options),
-}
-every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))

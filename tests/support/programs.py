@@ -1,4 +1,4 @@
-"""Threads and processes: programs of their own that use a cluster, and the limits of this one."""
+"""Helpers for running and controlling threads and child processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Self
 
 ROOT = Path(__file__).resolve().parents[2]
-BEGIN = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
+PRELUDE = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
 NO_CPYTHON_TESTS = (
     f"CPython's test suite is not installed: apt-get install libpython3.{sys.version_info.minor}-testsuite"
 )
@@ -36,15 +36,15 @@ def _as_method(function: Callable[..., object]) -> Callable[..., object]:
 
 class Program:
     """
-    Python code in a process of its own. It begins with `cluster = coordlib.Cluster.from_env()`.
+    A child process that runs `code` with `cluster` set to `coordlib.Cluster.from_env()`.
 
-    The test reads its lines. At the end of the block it is killed, unless it has ended.
+    `line()` reads its output. If the process is still running at the end of the `with` block, it is killed.
     """
 
     def __init__(self, code: str, environment: Mapping[str, str]) -> None:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
         self.process = subprocess.Popen(
-            [sys.executable, "-W", "ignore", "-c", BEGIN + code],
+            [sys.executable, "-W", "ignore", "-c", PRELUDE + code],
             stdout=subprocess.PIPE,
             text=True,
             env={**inherited, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'transports'}", **environment},
@@ -95,21 +95,21 @@ def in_another_thread(function: Callable[[], object]) -> None:
 
 
 def in_threads(count: int, function: Callable[[], object]) -> None:
-    """Run a function on so many threads at once, and wait for them all."""
+    """Call `function` on `count` concurrent threads, and wait for all of them to finish."""
     for thread in [Background(function) for _ in range(count)]:
         thread.result()
 
 
 def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    """Wait until a condition holds. For what only other processes can report."""
+    """Poll until `condition()` is true, and fail after `seconds`. Use this when there is no event to wait on."""
     end = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < end, "it did not happen in time"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.02)
 
 
 def host_of(directory: Path) -> int:
-    """The process that runs the member of this directory."""
+    """Return the id of the process that runs the member whose data is in `directory`."""
     return int((directory / "lock").read_text().split()[1])
 
 
@@ -134,7 +134,7 @@ def pause(pid: int) -> None:
 
 @contextmanager
 def no_free_descriptors() -> Iterator[None]:
-    """In the block, this process can open no file. The hard limit stays as it is."""
+    """Lower the soft limit on file descriptors, so that this process cannot open any file within the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     lowest_free = os.open("/", os.O_RDONLY)
     os.close(lowest_free)

@@ -1,7 +1,8 @@
 """
-Real members for a test that controls each step itself: start, ask, kill and restart them. All calls block.
+Real members in child processes, which a test starts, queries, kills and restarts through blocking calls.
 
-Random faults are the job of `tests.faults.rig`. As a program, this is the smallest application of a member.
+For random faults, use `tests.faults.rig` instead. When run as a program, this module is a minimal application that
+starts a member.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ T = TypeVar("T")
 
 class Application:
     """
-    A process that reads requests and writes replies, and the pipe to it.
+    A child process that starts a member and answers JSON requests over a pipe.
 
     Args:
         program: The module to run with `python -m`.
-        directory: That of the member which it starts.
+        directory: The member's data directory.
     """
 
     def __init__(self, name: str, given: dict[str, Any], log_path: str, *, program: str, directory: Path) -> None:
@@ -75,7 +76,7 @@ class Application:
         line = self._process.stdout.readline()
         if not line:
             with open(self.log_path, encoding="utf-8", errors="replace") as log:
-                raise RuntimeError(f"{self.name} has ended: {log.read()[-2000:]}")
+                raise RuntimeError(f"{self.name} has exited: {log.read()[-2000:]}")
         reply: dict[str, Any] = json.loads(line)
         if set(reply) == {"error"}:
             raise RuntimeError(f"{self.name}: {reply['error']}")
@@ -87,12 +88,12 @@ class Application:
         return self.reply()
 
     def kill(self) -> int:
-        """Kill the process and its member with SIGKILL, wait for their end, and return the exit code."""
+        """Kill the process and its member with SIGKILL, wait for both to exit, and return the exit code."""
         self._process.kill()
         return self._finish()
 
     def end(self) -> int:
-        """Close its input, so that it closes its handle and ends. Kill it after a timeout. Return the exit code."""
+        """Shut the process down by closing its input, or kill it after 10 seconds. Return the exit code."""
         assert self._process.stdin is not None
         try:
             self._process.stdin.close()
@@ -105,20 +106,20 @@ class Application:
         code = self._process.wait()
         if self._directory is not None:
             kill_member(self._directory)
-            self._directory = None  # it may get another application
+            self._directory = None  # another application may reuse the directory
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
                 try:
                     pipe.close()
                 except BrokenPipeError:
-                    # It died with unread input.
+                    # The process exited without reading all of its input.
                     pass
         return code
 
 
 class Links:
     """
-    See `tests.faults.rig.proxy.ProxyNetwork`. All methods block.
+    A blocking wrapper around `tests.faults.rig.proxy.ProxyNetwork`.
 
     Args:
         servers: The Unix socket of each server, by name.
@@ -148,39 +149,39 @@ class Links:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def endpoints(self, seen_from: str) -> dict[str, str]:
-        """Return the endpoint of every member for this process. Its own is the address where it listens."""
+        """Return the endpoints at which `seen_from` reaches the members. Its own entry is its listening address."""
         return self._network.endpoints(seen_from)
 
     def socket(self, seen_from: str, server: str) -> str:
-        """Return the Unix socket through which this process reaches a server."""
+        """Return the Unix socket through which the process `seen_from` reaches `server`."""
         return self._network.socket(seen_from, server)
 
     def cut(self, links: Iterable[Link]) -> None:
-        """Stop all data in these directions until `heal`."""
+        """Block all traffic on `links` until `heal` is called."""
         self._do(self._network.cut(links))
 
     def isolate(self, name: str, others: Iterable[str]) -> None:
-        """Cut both directions between one process and others."""
+        """Block traffic in both directions between the process `name` and each of `others`."""
         self.cut(links_between([name], others))
 
     def kept_bytes(self, source: str, target: str) -> int:
-        """Return the number of bytes that the current cut has stopped."""
+        """Return the number of bytes from `source` to `target` that the current cut has blocked."""
         return self._network.kept_bytes(source, target)
 
     def heal(self) -> Seen:
-        """End all cuts. Connections that lost data are reset. Return the stopped data."""
+        """Restore all links, reset the connections that lost data, and return the amount of data blocked."""
         return self._do(self._network.heal())
 
 
 class RemoteMembers:
     """
-    Members on loopback, each with an application and its own directory.
+    Members on the loopback interface, each with its own application process and data directory.
 
-    The end of the `with` block ends every process and removes every file.
+    Leaving the `with` block stops all processes and deletes their files.
 
     Args:
-        program: The program of the applications; see `Application`.
-        links: The network between the processes. It knows the members as "n1", "n2" and so on.
+        program: The module that the applications run; see `Application`.
+        links: The network between the processes. It must name the members "n1", "n2" and so on.
     """
 
     def __init__(
@@ -201,7 +202,7 @@ class RemoteMembers:
         if links is None:
             self.endpoints = free_endpoints(names)
         else:
-            self.endpoints = {name: links.endpoints(name)[name] for name in names}  # their own addresses
+            self.endpoints = {name: links.endpoints(name)[name] for name in names}  # listening addresses
         self.members: dict[str, Application] = {}
 
     def __enter__(self) -> Self:
@@ -231,14 +232,14 @@ class RemoteMembers:
         return Application(name, given, f"{directory}.log", program=self._program, directory=directory)
 
     def restart(self, name: str, *, wait: bool = True) -> None:
-        """Restart a member with its own disk. With `wait=False`, call its `reply()` later."""
+        """Start a member from its data directory. With `wait=False`, the caller must read its `reply()` later."""
         self.members[name] = self._member(name)
         self.members[name].begin("start")
         if wait:
             self.members[name].reply()
 
     def leader(self, timeout_seconds: float = 10.0) -> Application:
-        """Return the leader, when all running members agree on it."""
+        """Wait until all running members agree on a leader, and return the leader's application."""
         deadline = monotonic() + timeout_seconds
         while True:
             stats = [member.do("stats") for member in self.members.values()]
@@ -264,10 +265,10 @@ class RemoteMembers:
 
 class Requests:
     """
-    The other end of an `Application`. Each request is a JSON object on a line, and names a method.
+    The child's side of an `Application`. Each request is a line of JSON that names a method of this class.
 
     Args:
-        given: The first line of the input.
+        given: The arguments for `Cluster`, which the parent sends as the first line of input.
     """
 
     def __init__(self, given: dict[str, Any]) -> None:
@@ -281,7 +282,7 @@ class Requests:
         return self._cluster.stats()
 
     def serve(self) -> None:
-        """Execute requests until the input ends. So the process never outlives its parent."""
+        """Execute requests until standard input is closed, so that the process never outlives its parent."""
         try:
             for request in map(json.loads, sys.stdin):
                 try:

@@ -16,5 +16,5 @@ WALL_MS = 1_800_000_000_000
 def new_replica(
     run: int = 1, clock: Callable[[], int] = lambda: 0, *, wall_ms: int = WALL_MS, size_bytes_max: int = 1 << 30
 ) -> Replica:
-    """A replica of a process of its own."""
+    """Return an empty replica with its own clock, as a separate process would have."""
     return Replica(run, HybridClock(clock, wall_ms), nullcontext(), size_bytes_max=size_bytes_max)

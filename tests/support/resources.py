@@ -14,7 +14,16 @@ from coordlib.wire.messages import RequestKind
 
 
 class Store:
-    """A resource in memory, with the abilities and failures of a database."""
+    """
+    An in-memory resource that supports two-phase commit.
+
+    To make a step fail once, set `at` to the name of the step and `problem` to the exception to raise.
+
+    Attributes:
+        rows: The committed rows.
+        held: The rows of each prepared branch, by gtid and bqual.
+        log: The names of the steps that branches have attempted, in order.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -22,8 +31,8 @@ class Store:
         self.rows: list[str] = []
         self.held: dict[tuple[bytes, bytes], list[str]] = {}
         self.problem: Exception | None = None
-        self.at = ""  # the step that fails
-        self.ended = Flag()  # the exception of a signal handler can leave a threading.Event locked
+        self.at = ""  # "prepare", "one-phase", "commit" or "rollback"
+        self.ended = Flag()  # an exception from a signal handler could leave a threading.Event locked
         self.log: list[str] = []
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
@@ -39,7 +48,9 @@ class Store:
             return Finish.ALREADY
         if commit:
             self.rows += self.held[key]
-        del self.held[key]  # no call since the check: as in a database, no signal or thread comes in between
+        # Nothing is called between the check above and this line, so no signal handler or other thread can intervene.
+        # That makes finishing atomic, as it is in a database.
+        del self.held[key]
         self.ended.set()
         return Finish.DONE
 
@@ -51,38 +62,41 @@ class OnePhaseStore(Store):
 
 
 class StoreBranch:
+    """A transaction's branch in a `Store`. Its `connection` is a list to which the test appends rows."""
+
     def __init__(self, resource: Store, gtid: bytes, bqual: bytes) -> None:
         self.resource = resource
         self.gtid = gtid
         self.bqual = bqual
         self.connection: list[str] = []
 
-    def _fail(self, where: str) -> None:
-        self.resource.log.append(where)
-        if self.resource.at == where and self.resource.problem is not None:
+    def _begin_step(self, step: str) -> None:
+        self.resource.log.append(step)
+        if self.resource.at == step and self.resource.problem is not None:
             problem, self.resource.problem = self.resource.problem, None
             raise problem
 
     def prepare(self) -> Vote:
-        self._fail("prepare")
+        self._begin_step("prepare")
         if not self.connection:
             return Vote.READ_ONLY
         self.resource.held[(self.gtid, self.bqual)] = self.connection
         return Vote.YES
 
     def commit_one_phase(self) -> None:
-        self._fail("one-phase")
+        self._begin_step("one-phase")
         self.resource.rows += self.connection
 
     def commit(self) -> None:
-        self._fail("commit")
+        self._begin_step("commit")
         self.resource.finish(PreparedBranch(self.gtid, self.bqual, ""), True)
 
     def rollback(self) -> None:
-        self._fail("rollback")
+        self._begin_step("rollback")
         self.resource.held.pop((self.gtid, self.bqual), None)
 
 
 def resolve_gen(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
+    """Send RESOLVE for a transaction, which aborts it if it is still undecided, and return the encoded reply."""
     reply: bytes = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to)
     return reply

@@ -1,4 +1,4 @@
-"""Proof that a test has met the rare situations that it is for."""
+"""Check that a randomized test reaches the rare situations that it is meant to cover."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ M = TypeVar("M", bound=RuleBasedStateMachine)
 
 class Situations:
     """
-    Counts situations by name, and fails at the end of its `with` block if one has never occurred.
+    Counts named situations, and fails at the end of the `with` block if any of them never occurred.
 
-    A random test that does not reach a situation passes whatever the code does there.
+    Without this check, a randomized test could pass simply because it never reached the interesting case.
     """
 
     def __init__(self, *names: str) -> None:
@@ -43,16 +43,16 @@ def run_model(
     make: Callable[[Situations], M], directed: Callable[[M], None], *names: str, examples: int, steps: int
 ) -> None:
     """
-    Run a stateful test, and prove that it has met these situations.
+    Run a Hypothesis state machine, and assert that it reached every situation in `names`.
 
     Args:
-        directed: Calls rules of the model so that it meets all of them. Random steps alone do so by luck.
+        directed: A function that drives the model through all of the situations, which random steps might miss.
     """
     with Situations(*names) as situations:
         model = make(situations)
         directed(model)
         model.teardown()
         run_state_machine_as_test(
-            lambda: make(situations),  # type: ignore[arg-type]  # it is only called
+            lambda: make(situations),  # type: ignore[arg-type]  # any callable works
             settings=settings(max_examples=examples, stateful_step_count=steps),
         )

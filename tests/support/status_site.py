@@ -18,10 +18,13 @@ TOKEN = "a-token-for-the-tests"
 
 
 class Site:
+    """An HTTP client for the monitoring endpoints at `url`."""
+
     def __init__(self, url: str) -> None:
         self.url = url
 
     def ask(self, path: str, *, token: str = TOKEN, method: str = "GET", **query: object) -> tuple[int, str]:
+        """Send a request, and return the status code and body of the response."""
         parts = urlsplit(self.url)
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         with closing(HTTPConnection(parts.netloc, timeout=30)) as connection:
@@ -36,7 +39,7 @@ class Site:
         return {table["title"]: table for table in self.overview(prefix)["tables"]}[title]
 
     def metrics(self) -> dict[str, float]:
-        """The name of each sample and the values of its labels -> its value."""
+        """Return the value of each sample, keyed by its name and label values joined with spaces."""
         return {
             " ".join([sample.name.removeprefix("coordlib_"), *sample.labels.values()]): sample.value
             for family in text_string_to_metric_families(self.ask("metrics")[1])
@@ -46,5 +49,6 @@ class Site:
 
 @contextmanager
 def site_of(application: ASGIApp, path: str = "") -> Iterator[Site]:
+    """Serve `application` on a free port, and yield a client for it."""
     with serving(application, "127.0.0.1:0") as url:
         yield Site(url + path)

@@ -1,4 +1,4 @@
-"""Two web services that share transactions over HTTP."""
+"""A small web service that joins its caller's transaction over HTTP."""
 
 from __future__ import annotations
 
@@ -17,15 +17,20 @@ from coordlib.contrib.web import HEADER, WSGIMiddleware
 from tests.support.databases import INSERT, Postgres
 
 ORIGIN = "http://inventory"
-LONG = 60.0
+LONG = 60.0  # a transaction timeout, in seconds, that tests should never reach
 
 
 class Undo(Exception):
-    """Rolls a transaction back."""
+    """Raised by a test to roll back a transaction."""
 
 
 class Shop:
-    """A database, and a WSGI application. `/NAME/STATUS` inserts a row, unless the name is "nothing"."""
+    """
+    A WSGI application backed by PostgreSQL.
+
+    A request for `/NAME/STATUS` inserts a row (unless NAME is "nothing"), calls the hook `also` in the same
+    transaction, and responds with STATUS.
+    """
 
     def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
         self.cluster, self.postgres, self.names = cluster, postgres, postgres.rows
@@ -52,7 +57,7 @@ class Shop:
         return self.cluster.transaction(timeout=LONG)
 
     def lose_memory(self) -> None:
-        """Forget the prepared branches, as a callee does that is killed."""
+        """Forget the prepared branches, as if the callee had been killed."""
         branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
         for key in list(branches.live):
@@ -61,7 +66,7 @@ class Shop:
                 participant.branch._unwatch()  # type: ignore[attr-defined]
 
     def inquire(self) -> None:
-        """Let the prepared branches ask for their outcomes now."""
+        """Make the prepared branches ask for their outcomes now, and repeat until all of them have finished."""
         branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
         while branches.live:
@@ -76,10 +81,15 @@ class Shop:
 
 
 class Network(httpx.BaseTransport):
-    """Delivers each request once for each of `paths`, and returns the last response."""
+    """
+    An httpx transport that duplicates requests and can lose responses.
 
-    def __init__(self, shop: Shop, *paths: str) -> None:
-        self.names, self.shop, self.is_losing = paths, shop, False
+    Each request is delivered once for each of `names`, and each delivery inserts a row with that name. The caller
+    receives the last response, or a `ReadError` if `is_losing` is set.
+    """
+
+    def __init__(self, shop: Shop, *names: str) -> None:
+        self.names, self.shop, self.is_losing = names, shop, False
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         self.header = request.headers[HEADER]
@@ -91,18 +101,19 @@ class Network(httpx.BaseTransport):
         return response
 
 
-class _Server(ThreadingMixIn, WSGIServer):
+class _ThreadingServer(ThreadingMixIn, WSGIServer):
     pass
 
 
-class _Quiet(WSGIRequestHandler):
+class _QuietHandler(WSGIRequestHandler):
     def log_message(self, *_: Any) -> None:
         pass
 
 
 @contextlib.contextmanager
 def serving(app: Any) -> Iterator[str]:
-    with make_server("127.0.0.1", 0, app, _Server, _Quiet) as server:
+    """Serve a WSGI application on a free port, and yield its URL."""
+    with make_server("127.0.0.1", 0, app, _ThreadingServer, _QuietHandler) as server:
         thread = threading.Thread(target=server.serve_forever, args=[0.01])
         thread.start()
         try:

@@ -1,7 +1,8 @@
-"""Check recorded histories, from any source.
+"""
+A linearizability checker for histories of register and lock operations.
 
-`check(operations)` tells whether a history (`tests.support.linearizability.history`) of registers and locks is
-linearizable, and explains why it is not. `models` defines the legal behaviour.
+`check(operations)` decides whether a history is linearizable and, if not, explains why. `history` defines the format of
+a history, and `models` defines the legal behaviour.
 """
 
 from tests.support.linearizability.checker import STEPS_MAX, Verdict, check

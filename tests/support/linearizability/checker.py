@@ -1,8 +1,10 @@
-"""Check whether a history is linearizable. Each key is checked by itself.
+"""
+Check whether a history is linearizable, one key at a time.
 
-What must not live here: the search for an order (`search`), and the legal behaviour (`models`).
+The search for a legal order is in `search`, and the legal behaviour is defined in `models`.
 
-Source: Herlihy and Wing, TOPLAS 1990, theorem 1 (locality): a history is linearizable if it is for each object.
+Source: Herlihy and Wing, TOPLAS 1990, theorem 1 (locality): a history is linearizable if and only if the history of
+each object is.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from tests.support.linearizability.search import find_order
 
 __all__ = ["STEPS_MAX", "Verdict", "check"]
 
-# About one second for each key. Typical keys need a few thousand steps.
+# This allows about one second of searching per key. A typical key needs a few thousand steps.
 STEPS_MAX: Final = 500_000
 
 _UNKNOWN_PERCENT_MAX: Final = 1
@@ -33,12 +35,12 @@ class Verdict:
 
     Args:
         result: "legal", "illegal", or "unknown". Only "legal" is a success.
-        explanation: For people. It is empty if all keys are legal.
+        explanation: A human-readable report, which is empty if all keys are legal.
         keys: Number of keys.
         unknown_keys: Keys not decided within the budget. A legal history may have up to 1 % of them.
         illegal_keys: Keys that are not linearizable.
         operations: Number of operations.
-        steps: Steps of the search, over all keys.
+        steps: Total number of search steps for all keys.
     """
 
     result: Literal["legal", "illegal", "unknown"]
@@ -63,16 +65,17 @@ def check(
     clock: Callable[[], float] | None = None,
 ) -> Verdict:
     """
-    Check a history of registers and locks.
+    Check whether a history of register and lock operations is linearizable.
 
-    A register and a lock with the same name are two keys. One illegal key makes the history illegal. Otherwise it is
-    unknown if more than 1 % of its keys are. Without a time limit the verdict depends only on the operations.
+    A register and a lock with the same name count as separate keys. The history is illegal if any key is illegal.
+    Otherwise, the result is unknown if more than 1% of the keys could not be decided. Without a time limit, the verdict
+    is deterministic.
 
     Args:
-        operations: In any order. Failed ones are ignored.
-        steps_max: Most search steps for each key.
-        time_limit_seconds: Time for all keys together.
-        clock: Returns seconds; by default `time.monotonic`.
+        operations: The history, in any order. Failed operations are ignored.
+        steps_max: The maximum number of search steps per key.
+        time_limit_seconds: The time limit for the whole history.
+        clock: A function that returns the time in seconds. The default is `time.monotonic`.
     """
     now = clock or time.monotonic
     end = None if time_limit_seconds is None else now() + time_limit_seconds
@@ -90,11 +93,11 @@ def check(
     illegal: list[str] = []
     explanation = ""
     steps = 0
-    for (kind, key), of_key in by_key.items():
+    for (kind, key), key_history in by_key.items():
         name = f"{kind} {key!r}"
-        of_key.sort(key=lambda operation: operation.call_ns)
-        model: Model = LockModel(of_key) if kind == "lock" else RegisterModel(of_key)
-        relevant = [operation for operation in of_key if is_relevant(operation)]
+        key_history.sort(key=lambda operation: operation.call_ns)
+        model: Model = LockModel(key_history) if kind == "lock" else RegisterModel(key_history)
+        relevant = [operation for operation in key_history if is_relevant(operation)]
         found = find_order(
             model, model.steps(relevant), steps_max=steps_max, is_timed_out=is_timed_out if end is not None else None
         )
@@ -103,8 +106,8 @@ def check(
             unknown.append(name)
         elif found.result == "illegal":
             illegal.append(name)
-            # Only the first one is explained, as reducing a history takes time.
-            explanation = explanation or explain(name, model, of_key, relevant, is_timed_out=is_timed_out)
+            # Explain only the first illegal key, because reducing a history is slow.
+            explanation = explanation or explain(name, model, key_history, relevant, is_timed_out=is_timed_out)
     return _verdict(explanation, len(by_key), unknown, illegal, count, steps)
 
 
@@ -113,13 +116,15 @@ def _verdict(explanation: str, keys: int, unknown: list[str], illegal: list[str]
     if illegal:
         result = "illegal"
         if len(illegal) > 1:
-            explanation += f"\n\nAlso not linearizable: {_listed(illegal[1:])}."
+            explanation += f"\n\nAlso not linearizable: {_format_names(illegal[1:])}."
     elif len(unknown) * 100 > keys * _UNKNOWN_PERCENT_MAX:
         result = "unknown"
     if unknown:
-        explanation += f"\n{len(unknown)} of {keys} keys could not be checked within the budget: {_listed(unknown)}."
+        explanation += (
+            f"\n{len(unknown)} of {keys} keys could not be checked within the budget: {_format_names(unknown)}."
+        )
     return Verdict(result, explanation.strip("\n"), keys, tuple(unknown), tuple(illegal), count, steps)
 
 
-def _listed(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     return ", ".join(names[:10]) + (f" and {len(names) - 10} more" if len(names) > 10 else "")

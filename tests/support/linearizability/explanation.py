@@ -1,7 +1,4 @@
-"""Explain why a history is illegal, with a table and a drawing. See the example in docs/internals/simulation.md.
-
-What must not live here: the reduction of the history (`reduction`), and the verdict.
-"""
+"""Explain why a history is illegal, with a table and a timeline. docs/internals/simulation.md has an example."""
 
 from __future__ import annotations
 
@@ -31,15 +28,15 @@ def explain(
     Explain why the operations of a key have no legal order.
 
     Args:
-        name: The key's name in the text.
-        operations: All operations of the key, also failed ones.
-        relevant: Those that can influence the verdict, sorted by call.
-        is_timed_out: True ends the reduction early, so the text may be longer than necessary.
+        name: The name by which the explanation refers to the key.
+        operations: All operations on the key, including failed ones.
+        relevant: The operations that can affect the verdict, sorted by call time.
+        is_timed_out: Returns True to stop the reduction early, which may make the explanation longer.
     """
-    few = reduced(model, relevant, is_timed_out)
-    # The longest order is only for the drawing. A reduced history is small, so this needs no time limit.
-    found = find_order(model, model.steps(few), steps_max=_STEPS_MAX)
-    return "\n".join(_Explanation(name, model, operations, few, found.order, len(relevant)).lines())
+    minimal = reduced(model, relevant, is_timed_out)
+    # Find the longest legal order, for display only. The reduced history is small, so no time limit is needed.
+    found = find_order(model, model.steps(minimal), steps_max=_STEPS_MAX)
+    return "\n".join(_Explanation(name, model, operations, minimal, found.order, len(relevant)).lines())
 
 
 class _Explanation:
@@ -48,34 +45,34 @@ class _Explanation:
         name: str,
         model: Model,
         operations: Sequence[Operation],
-        few: list[Operation],
+        minimal: list[Operation],
         order: tuple[int, ...],
         count: int,
     ) -> None:
         self._name = name
         self._model = model
         self._all = operations
-        self._few = few
-        self._steps = model.steps(few)
+        self._minimal = minimal
+        self._steps = model.steps(minimal)
         self._order = order
         self._count = count
-        self._origin_ns = few[0].call_ns
+        self._origin_ns = minimal[0].call_ns
 
     def lines(self) -> list[str]:
-        few, count = len(self._few), self._count
-        which = f"all {count} operations" if few == count else f"{few} of {count} operations"
+        minimal, count = len(self._minimal), self._count
+        which = f"all {count} operations" if minimal == count else f"{minimal} of {count} operations"
         head = f"{self._name} is not linearizable. Shown by {which}:"
-        hidden = max(0, few - _SHOWN_MAX)
-        rows = range(hidden, few)
+        hidden = max(0, minimal - _SHOWN_MAX)
+        rows = range(hidden, minimal)
         lines = [head, "", *self._table(rows), ""]
         if hidden:
             lines.insert(2, f"(the first {hidden} are not shown)")
-        return [*lines, *self._timeline(rows), "", *self._longest(), "", *self._stuck()]
+        return [*lines, *self._timeline(rows), "", *self._longest_order(), "", *self._why_stuck()]
 
     def _table(self, rows: range) -> list[str]:
         cells = [("#", "client", "called", "returned", "operation")]
         for row in rows:
-            operation = self._few[row]
+            operation = self._minimal[row]
             returned = operation.return_ns
             cells.append(
                 (
@@ -96,14 +93,14 @@ class _Explanation:
         """Draw one bar for each operation, with one column for each call or return."""
         instants = set()
         for row in rows:
-            instants.add(self._few[row].call_ns)
-            instants.add(self._few[row].return_ns or 0)
+            instants.add(self._minimal[row].call_ns)
+            instants.add(self._minimal[row].return_ns or 0)
         column = {instant: 2 * place for place, instant in enumerate(sorted(instants - {0} | {self._origin_ns}))}
         end = max(column.values()) + 3
         width = len(str(rows.stop))
         lines = ["In time (not to scale):"]
         for row in rows:
-            operation = self._few[row]
+            operation = self._minimal[row]
             start = column[operation.call_ns]
             if operation.return_ns is None:
                 bar = "|" + "." * (end - start - 1) + ">"
@@ -113,29 +110,31 @@ class _Explanation:
             lines.append(f"{row + 1:>{width}}  {' ' * start}{bar.ljust(end + 2 - start)} {_text(operation)}")
         return lines
 
-    def _longest(self) -> list[str]:
+    def _longest_order(self) -> list[str]:
         state = self._model.initial
-        thing = self._name.split()[0]
-        lines = [f"The longest legal order begins when the {thing} {self._describe(state)}:"]
+        kind = self._name.split()[0]
+        lines = [f"The longest legal order begins when the {kind} {self._describe(state)}:"]
         shown_from = max(0, len(self._order) - _SHOWN_MAX)
         for place, row in enumerate(self._order):
             state = self._model.apply(state, self._steps[row])
             if place < shown_from:
                 continue
             assumed = "" if self._steps[row].is_required else " (assumed to have happened)"
-            lines.append(f"  {row + 1:>3}  {_text(self._few[row])}{assumed}; then the {thing} {self._describe(state)}")
+            lines.append(
+                f"  {row + 1:>3}  {_text(self._minimal[row])}{assumed}; then the {kind} {self._describe(state)}"
+            )
         if not self._order:
-            lines = [f"No operation can come first, when the {thing} {self._describe(state)}."]
+            lines = [f"No operation can come first, when the {kind} {self._describe(state)}."]
         return lines
 
-    def _stuck(self) -> list[str]:
+    def _why_stuck(self) -> list[str]:
         state = self._model.initial
         for row in self._order:
             state = self._model.apply(state, self._steps[row])
-        rest = [row for row in range(len(self._few)) if row not in self._order]
+        rest = [row for row in range(len(self._minimal)) if row not in self._order]
         required = [row for row in rest if self._steps[row].is_required]
-        first = min(required, key=lambda row: self._few[row].return_ns or 0)
-        bound = self._few[first].return_ns
+        first = min(required, key=lambda row: self._minimal[row].return_ns or 0)
+        bound = self._minimal[first].return_ns
         assert bound is not None
         lines = ["No other operation can come next:"]
         later = []
@@ -145,9 +144,11 @@ class _Explanation:
                 later.append(row)
             elif step.is_required:
                 reason = self._model.why_not(state, step, self._origin_ns)
-                lines.append(f"  {row + 1:>3}  {_text(self._few[row])}: {reason}{self._hint(row, step)}")
+                lines.append(f"  {row + 1:>3}  {_text(self._minimal[row])}: {reason}{self._hint(row, step)}")
             else:
-                lines.append(f"  {row + 1:>3}  {_text(self._few[row])}: it may have happened, but that does not help")
+                lines.append(
+                    f"  {row + 1:>3}  {_text(self._minimal[row])}: it may have happened, but that does not help"
+                )
         if later:
             numbers = ", ".join(str(row + 1) for row in later[:10]) + (" and more" if later[10:] else "")
             lines.append(f"  {numbers}: called after {first + 1} had returned")
@@ -157,30 +158,30 @@ class _Explanation:
         return self._model.describe(state, self._origin_ns)
 
     def _hint(self, row: int, step: Step) -> str:
-        """Tell where a value came from that was read."""
+        """Return a remark on where the value returned by a `get` came from, or "" if there is nothing to add."""
         if step.kind != "get" or step.output is None:
             return ""
         if any(operation.op == "append" for operation in self._all):
             return ""
-        writers = [operation for operation in self._all if _written(operation) == step.output]
+        writers = [operation for operation in self._all if _written_value(operation) == step.output]
         if not writers:
             return "; no operation wrote that"
         if all(operation.status == "fail" for operation in writers):
             return f'; only client {writers[0].client} wrote that, and its operation has the status "fail"'
-        read = self._few[row]
+        read = self._minimal[row]
         if read.return_ns is not None and all(operation.call_ns > read.return_ns for operation in writers):
             return "; that was written later"
         return ""
 
 
-def _written(operation: Operation) -> Any:
+def _written_value(operation: Operation) -> Any:
     if operation.op == "put":
         return frozen(operation.input)
     return frozen(operation.input[1]) if operation.op == "cas" else None
 
 
 def _text(operation: Operation) -> str:
-    """Return an operation and its output as text: `get -> 3`."""
+    """Format an operation and its output, for example as `get -> 3`."""
     value = operation.input
     if operation.op == "cas":
         text = f"cas {as_json(frozen(value[0]))} to {as_json(frozen(value[1]))}"

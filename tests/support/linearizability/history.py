@@ -1,4 +1,5 @@
-"""Histories: records of the operations of all clients. Tests write them, `tests.support.linearizability` checks them.
+"""
+Record and load histories, which list the operations that all clients performed.
 
 A history is a file with one JSON object for each operation, from simulated or real processes::
 
@@ -22,12 +23,10 @@ release     {"token": int}                             {"ok": bool}
 `return_ns` the outcome is unknown: the operation may take effect at any time after its call, or never.
 
 A process may write a line without `return_ns` before an operation, and another line after it. The second line completes
-the first one if it is in the same file and has the same client, op, key, input and call_ns. So a killed process leaves
-all operations that it began.
+the first one if it is in the same file and has the same client, op, key, input and call_ns. In this way, even a killed
+process leaves a record of every operation that it began.
 
-All times of a history are from one clock, in nanoseconds. A client runs one operation at a time.
-
-What must not live here: the legal behaviour (see `tests.support.linearizability`).
+All times in a history come from one clock and are in nanoseconds. A client runs one operation at a time.
 """
 
 from __future__ import annotations
@@ -76,13 +75,13 @@ class Operation(NamedTuple):
 
 class HistoryWriter:
     """
-    Records the operations of one process in memory, and with a path also in a file.
+    A thread-safe recorder of one process's operations, which keeps them in memory and optionally in a file.
 
-    `invoke` returns after the operating system has the operation's line. So the file has every operation that a killed
-    process began, but a power failure may lose some. An operation that never ends has an unknown outcome. Thread-safe.
+    `invoke` hands its line to the operating system before returning, so the file is complete even if the process is
+    killed, though not after a power failure. An operation that is never completed has an unknown outcome.
 
     Args:
-        path: The file, created or emptied. Each process needs its own.
+        path: The file to create or overwrite. Each process needs its own.
 
     Raises:
         OSError: From any method, if the file cannot be written.
@@ -93,12 +92,12 @@ class HistoryWriter:
         self._lock = threading.Lock()
         self._file: BinaryIO | None = None
         if path is not None:
-            # Unbuffered: each line is one write, so a killed process leaves whole lines.
+            # Without buffering, each line is a single write, so a killed process leaves no partial line.
             self._file = Path(path).open("wb", buffering=0)  # noqa: SIM115  # closed by close()
 
     def invoke(self, client: str, op: str, key: str, input: Any, call_ns: int) -> int:
         """
-        Record the call of an operation. Call this before the operation. Returns a token for `ok` and `fail`.
+        Record that an operation is about to be called, and return a token to pass to `ok` or `fail`.
 
         Raises:
             ValueError: The operation is malformed; the message says why. Nothing was recorded.
@@ -112,10 +111,10 @@ class HistoryWriter:
 
     def ok(self, token: int, output: Any, return_ns: int) -> None:
         """
-        Record the output of an operation. Call this after the operation.
+        Record that an operation has returned `output`.
 
         Raises:
-            ValueError: The operation has ended already, or the output does not fit it.
+            ValueError: The operation has already finished, or the output is not valid for it.
         """
         self._end(token, output, return_ns, "ok")
 
@@ -124,20 +123,20 @@ class HistoryWriter:
         Record that an operation certainly did not happen, and never will.
 
         Raises:
-            ValueError: The operation has ended already.
+            ValueError: The operation has already finished.
         """
         self._end(token, None, return_ns, "fail")
 
     @property
     def operations(self) -> list[Operation]:
-        """All operations so far, in the order of `invoke`. Those that run now have an unknown outcome."""
+        """All operations so far, in the order of invocation. Those still in progress have an unknown outcome."""
         with self._lock:
             return list(self._operations)
 
     def dump(self, path: Path | str) -> None:
-        """Write all operations so far to another file. `load` returns the same operations."""
+        """Write all operations recorded so far to `path`, in the format that `load` reads."""
         operations = self.operations
-        # Operations without an end come last, so that no later line can complete them.
+        # Write unfinished operations last, so that `load` cannot mistake a later line for their completion.
         ordered = sorted(operations, key=lambda operation: operation.status is None)
         Path(path).write_bytes(b"".join(_line(operation) for operation in ordered))
 
@@ -151,7 +150,7 @@ class HistoryWriter:
         with self._lock:
             before = self._operations[token]
             if before.status is not None:
-                raise ValueError(f"operation {token} has ended already: {before}")
+                raise ValueError(f"operation {token} has already finished: {before}")
             operation = before._replace(output=output, return_ns=return_ns, status=status)
             self._check(operation)
             self._operations[token] = operation
@@ -169,10 +168,10 @@ class HistoryWriter:
 
 def load(*paths: Path | str) -> list[Operation]:
     """
-    Read one or several files as one history, sorted by call.
+    Read one or more files as a single history, sorted by call time.
 
     Args:
-        paths: Files of one run with times from one clock, for example one for each process.
+        paths: The files of one run, typically one per process. Their times must come from the same clock.
 
     Raises:
         HistoryError: A line is malformed, or a file cannot be read.
@@ -197,7 +196,7 @@ def _load_file(path: Path) -> list[Operation]:
             operation = _parse(line)
         except ValueError as error:
             raise HistoryError(f"{path}, line {number}: {error}") from error
-        identity = (operation.client, operation.op, operation.key, _text(operation.input), operation.call_ns)
+        identity = (operation.client, operation.op, operation.key, _to_json(operation.input), operation.call_ns)
         if operation.status is None:
             open_operations.setdefault(identity, []).append(len(operations))
         elif open_operations.get(identity):
@@ -224,7 +223,7 @@ def _parse(line: bytes) -> Operation:
     if isinstance(client, int) and not isinstance(client, bool):
         client = str(client)
     if status == "unknown":
-        # The same as no status. The time at which the client gave up does not matter.
+        # Treat this like a missing status. It does not matter when the client gave up.
         status = return_ns = None
     elif status is None and return_ns is not None:
         status = "ok"
@@ -250,19 +249,19 @@ def _line(operation: Operation) -> bytes:
     fields = operation._asdict()
     if operation.status is None:
         del fields["output"], fields["return_ns"], fields["status"]
-    return _text(fields).encode() + b"\n"
+    return _to_json(fields).encode() + b"\n"
 
 
-def _text(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return json.dumps(value, separators=(",", ":"), allow_nan=False)
 
 
-def _is_int(value: Any, least: int) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and value >= least
+def _is_int(value: Any, minimum: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= minimum
 
 
 def _mistake_in(operation: Operation) -> str:
-    """Return the first contradiction to the format, or ""."""
+    """Describe the first way in which `operation` violates the format, or return "" if it is valid."""
     for name in ("client", "key"):
         if not isinstance(getattr(operation, name), str):
             return f"{name} is not a string: {getattr(operation, name)!r}"
@@ -279,17 +278,17 @@ def _mistake_in(operation: Operation) -> str:
 
 def _mistake_in_input(operation: Operation) -> str:
     op, value = operation.op, operation.input
-    is_right = {
+    is_valid = {
         "put": value is not None,
         "append": value is not None,
         "get": value is None,
         "delete": value is None,
         "cas": isinstance(value, list | tuple) and len(value) == 2,
-        "acquire": _has(value, "owner", "ttl_ns")
+        "acquire": _has_only_keys(value, "owner", "ttl_ns")
         and isinstance(value.get("owner"), str | int)
         and (value.get("ttl_ns") is None or _is_int(value["ttl_ns"], 0)),
-        "renew": _has(value, "token") and _is_int(value.get("token"), 0),
-        "release": _has(value, "token") and _is_int(value.get("token"), 0),
+        "renew": _has_only_keys(value, "token") and _is_int(value.get("token"), 0),
+        "release": _has_only_keys(value, "token") and _is_int(value.get("token"), 0),
     }[op]
     wanted = {
         "put": "a value that is not null",
@@ -301,7 +300,7 @@ def _mistake_in_input(operation: Operation) -> str:
         "renew": '{"token"}',
         "release": '{"token"}',
     }[op]
-    return "" if is_right else f"the input of {op} is not {wanted}: {value!r}"
+    return "" if is_valid else f"the input of {op} is not {wanted}: {value!r}"
 
 
 def _mistake_in_output(operation: Operation) -> str:
@@ -319,14 +318,14 @@ def _mistake_in_output(operation: Operation) -> str:
             else f"the output of delete is neither null nor a bool: {value!r}"
         )
     if op == "acquire":
-        is_right = _has(value, "ok", "token") and isinstance(value.get("ok"), bool)
-        if is_right and value["ok"] and not _is_int(value.get("token"), 0):
+        is_valid = _has_only_keys(value, "ok", "token") and isinstance(value.get("ok"), bool)
+        if is_valid and value["ok"] and not _is_int(value.get("token"), 0):
             return f"acquire returned ok without a token: {value!r}"
-        return "" if is_right else f'the output of acquire is not {{"ok", "token"}}: {value!r}'
-    is_right = _has(value, "ok") and isinstance(value.get("ok"), bool)
-    return "" if is_right else f'the output of {op} is not {{"ok"}}: {value!r}'
+        return "" if is_valid else f'the output of acquire is not {{"ok", "token"}}: {value!r}'
+    is_valid = _has_only_keys(value, "ok") and isinstance(value.get("ok"), bool)
+    return "" if is_valid else f'the output of {op} is not {{"ok"}}: {value!r}'
 
 
-def _has(value: Any, *keys: str) -> bool:
-    """Whether the value is an object that has only these keys."""
+def _has_only_keys(value: Any, *keys: str) -> bool:
+    """Return True if `value` is a dict with no keys other than `keys`."""
     return isinstance(value, dict) and all(key in keys for key in value)

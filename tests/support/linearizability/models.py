@@ -1,29 +1,32 @@
-"""The legal behaviour of a register and a lock, as sequential objects.
+"""
+The sequential specifications of a register and a lock.
 
-A model turns the operations of one key into steps. For a state and a step it returns the next state, or tells that the
-step is not legal in this state. It ignores the times of the operations, except for leases.
+A model converts the operations on one key to steps. Given a state and a step, it returns the next state or reports that
+the step is illegal. It ignores the timing of operations, except to check leases.
 
-**Register.** It holds a value, or none (JSON null). `put` sets the value, `delete` removes it and may return whether
-there was one, `get` returns it. `cas [old, new]` sets `new` if the value is `old`; null stands for "no value" on either
-side. `append` adds an element to a list, or text to a text. Without a value it begins a list, or a text if the key
-holds text elsewhere in the history.
+**A register** holds a value or is empty (JSON null). `put` sets the value, `get` returns it, and `delete` removes it
+and may report whether there was one. `cas [old, new]` stores `new` if the value is `old`; null means "no value" in
+either position. `append` adds an element to a list or extends a string. On an empty register it starts a list, or a
+string if the key holds strings elsewhere in the history.
 
-**Lock.** It is free, or held with a token. It is not reentrant: a second grant to one owner is a normal grant.
+**A lock** is either free or held with a token. It is not reentrant: a second grant to the same owner is treated like
+any other grant.
 
-- A grant (an `acquire` that returned ok) has a larger token than every grant before it. The lock was free, or its
-  holder's grant had expired.
-- A grant ends by its `release` or by expiry. Expiry is not an operation. Another grant, or a refused renew or release,
-  shows that it has happened. It may come at any time after the end of the lease.
-- With a lease (`ttl_ns` > 0) a grant expires at least `ttl_ns` after its acquire or its last successful renew took
-  effect. An operation takes effect after its own call, and after the calls of all operations ordered before it. An
-  operation that shows the expiry takes effect after it, so it must return after it.
-- Without a lease (`ttl_ns` null or 0) the grant belongs to a session. The history does not have its end, so the grant
-  may have expired at any time. Then only tokens ensure mutual exclusion: after a grant with a larger token, or after a
-  refusal, the old token is never accepted again.
-- `renew` and `release` return ok exactly if they have the token of the current grant.
-- A refused `acquire` needs a lock that is held. There is one exception: an acquire that gives up may hold the lock for
-  a moment between its grant and its withdrawal. So a free lock may refuse while another acquire is refused or fails.
-- An `acquire` with an unknown outcome may have got a token that nobody saw, larger than all before it.
+- A grant (an `acquire` that returned ok) has a larger token than every earlier grant. It requires that the lock is free
+  or that the previous grant has expired.
+- A grant ends when it is released or expires. Expiry is not an operation in the history. It is inferred from another
+  grant, or from a refused renew or release, and may happen at any time after the lease has run out.
+- With a lease (`ttl_ns` > 0), a grant lasts at least `ttl_ns` from the moment when its acquire or last successful renew
+  took effect. An operation takes effect after its own call and after the calls of all operations ordered before it. An
+  operation that reveals an expiry must therefore return after the lease has run out.
+- Without a lease (`ttl_ns` null or 0), the grant belongs to a session. The history does not record when sessions
+  expire, so the grant may end at any time. Only the tokens then ensure mutual exclusion: after a grant with a larger
+  token, or after a refusal, the old token is never accepted again.
+- `renew` and `release` return ok if and only if they carry the token of the current grant.
+- An `acquire` may be refused only while the lock is held. However, an acquire that gives up may hold the lock briefly
+  between being granted and being withdrawn. A refusal is therefore also legal if it overlaps another unsuccessful
+  acquire.
+- An `acquire` with an unknown outcome may have been granted a token that no client saw, larger than all earlier ones.
 
 Sources: Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects", TOPLAS 1990;
 fencing tokens: Gray and Cheriton, "Leases", SOSP 1989, and Kleppmann, "Designing Data-Intensive
@@ -47,8 +50,8 @@ class _Impossible:
 
 IMPOSSIBLE: Final = _Impossible()
 
-FREE: Final = -1  # instead of a holder's token
-UNSEEN: Final = -2  # held with a token that is in no output
+FREE: Final = -1  # stands in for the holder's token while the lock is free
+UNSEEN: Final = -2  # the lock is held with a token that no operation returned
 
 
 class Step(NamedTuple):
@@ -68,20 +71,20 @@ class Model(Protocol):
     initial: Any  # the state before the first operation
 
     def steps(self, operations: Sequence[Operation]) -> list[Step]:
-        """Return one step for each operation. None of them has failed."""
+        """Convert each operation to a step. `operations` must not include failed ones."""
 
     def apply(self, state: Any, step: Step) -> Any:
         """Return the state after a step, or IMPOSSIBLE. If the step is not required, any output is possible."""
 
     def why_not(self, state: Any, step: Step, origin_ns: int) -> str:
-        """Return the reason for IMPOSSIBLE. Times are relative to the origin."""
+        """Explain why `apply` returned IMPOSSIBLE, giving times relative to `origin_ns`."""
 
     def describe(self, state: Any, origin_ns: int) -> str:
-        """Return the state in words: "holds 3"."""
+        """Describe the state in words, such as "holds 3"."""
 
 
 def duration(nanoseconds: int) -> str:
-    """Return a duration as text, in ms, or in ns if it is below 1 ms."""
+    """Format a duration in milliseconds, or in nanoseconds if it is shorter than 1 ms."""
     if abs(nanoseconds) < 1_000_000:
         return f"{nanoseconds} ns" if nanoseconds else "0"
     return f"{nanoseconds / 1e6:.3f}".rstrip("0").rstrip(".") + " ms"
@@ -102,7 +105,7 @@ def as_json(value: Any) -> str:
 
 
 def frozen(value: Any) -> Any:
-    """Return a JSON value in a hashable form. It compares as in JSON: true is not 1."""
+    """Return a hashable form of a JSON value. As in JSON, true does not equal 1."""
     if isinstance(value, bool):
         return ("bool", value)
     if isinstance(value, list | tuple):
@@ -118,7 +121,7 @@ class RegisterModel:
     initial: Any = None
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        """Take all operations of the key. They tell whether `append` adds text."""
+        """Infer from the key's whole history whether `append` builds a string or a list."""
         values: list[Any] = []
         for operation in operations:
             if operation.op == "put":
@@ -179,7 +182,7 @@ class RegisterModel:
         if step.kind == "delete":
             saw = "a value" if step.output else "no value"
             return f"it found {saw}, but the register {self.describe(state, origin_ns)}"
-        return f"nothing can be appended, for the register {self.describe(state, origin_ns)}"
+        return f"nothing can be appended, because the register {self.describe(state, origin_ns)}"
 
     def describe(self, state: Any, origin_ns: int) -> str:
         return f"holds {as_json(state)}"
@@ -189,15 +192,15 @@ class LockModel:
     """
     A lock. The state is (holder's token or FREE or UNSEEN, largest token, expiry, lease, now).
 
-    If the largest token was not seen, it is the smallest possible one. `expiry` is the earliest time at which the
-    current grant may expire (0: at any time). `now` is the earliest time at which the last operation may have taken
-    effect. The earliest times are enough, as all conditions on them have the form "not before".
+    If no client saw the largest token, the smallest possible value is assumed. `expiry` is the earliest time at which
+    the current grant may expire, or 0 if it may expire at any time. `now` is the earliest time at which the last
+    operation may have taken effect. Tracking the earliest times is enough, because each condition is a lower bound.
     """
 
     initial: Any = (FREE, -1, 0, 0, 0)
 
     def __init__(self, operations: Sequence[Operation]) -> None:
-        """Take all operations of the key, also failed ones."""
+        """Build the model from all operations on the key, including failed ones."""
         acquires = [operation for operation in operations if operation.op == "acquire"]
         self._has_leases = any(operation.input.get("ttl_ns") for operation in acquires)
         self._abandoned = [o for o in acquires if o.status != "ok" or not o.output["ok"]]
@@ -217,7 +220,7 @@ class LockModel:
         if kind == "acquire" and output:
             output = operation.output["token"]
         elif kind == "acquire" and operation.status is not None:
-            # Refused. The output tells whether a free lock may refuse, too.
+            # The acquire was refused. Use `output` to record whether that is legal even if the lock is free.
             kind, output = "refused", self._may_refuse_when_free(operation)
         return Step(kind, operation.status is not None, argument, output, operation.call_ns, operation.return_ns)
 
@@ -269,8 +272,8 @@ class LockModel:
         holder, largest = state[:2]
         if holder != UNSEEN:
             return bool(holder == step.argument)
-        # An unseen token may be any large enough one that is not another grant's. A refused token counts as a different
-        # one.
+        # The unseen token could be any sufficiently large token that no other grant has. If the step was refused,
+        # assume that it carried a different token.
         return (
             step.argument >= largest
             and step.argument not in self._tokens_seen
@@ -300,5 +303,5 @@ class LockModel:
         holder, largest, expiry, _, _ = state
         if holder == FREE:
             return "is free" + (f" (largest token so far: {largest})" if largest >= 0 else "")
-        by = "a token that nobody saw" if holder == UNSEEN else f"token {holder}"
+        by = "a token that no client saw" if holder == UNSEEN else f"token {holder}"
         return f"is held with {by}" + (f", until {duration(expiry - origin_ns)} at least" if expiry else "")

@@ -1,6 +1,8 @@
-"""A naive checker for histories of a few operations. It tries every choice, and is too simple to be wrong.
+"""
+A brute-force checker for very short histories, which serves as an oracle for the real checker.
 
-Time advances by 1. At each time any running operation may take effect. It shares no code with the real checker.
+It advances time one unit at a time, and at each instant tries letting every operation in progress take effect. It
+shares no code with the real checker.
 """
 
 from __future__ import annotations
@@ -13,13 +15,13 @@ MISSING = "missing"
 
 
 def is_register_legal(operations: list[Operation]) -> bool:
-    """Whether a correct register could have returned these outputs."""
-    return _try([o for o in operations if o.status != "fail"], 0, MISSING, _register)
+    """Return True if a correct register could have produced this history."""
+    return _can_linearize([o for o in operations if o.status != "fail"], 0, MISSING, _register)
 
 
 def is_lock_legal(operations: list[Operation]) -> bool:
     """
-    Whether a correct lock could have returned these outputs. Tokens are at most 7.
+    Return True if a correct lock could have produced this history. Tokens must not exceed 7.
 
     The state is (holder or None, largest token, lease, start of the lease).
     """
@@ -28,21 +30,21 @@ def is_lock_legal(operations: list[Operation]) -> bool:
     def lock(state: Any, operation: Operation, now: int) -> list[Any]:
         return _lock(state, operation, now, given_up)
 
-    return _try([o for o in operations if o.status != "fail"], 0, (None, -1, 0, 0), lock)
+    return _can_linearize([o for o in operations if o.status != "fail"], 0, (None, -1, 0, 0), lock)
 
 
-def _try(left: list[Operation], now: int, state: Any, model: Any) -> bool:
-    if all(operation.status is None for operation in left):
+def _can_linearize(remaining: list[Operation], now: int, state: Any, model: Any) -> bool:
+    if all(operation.status is None for operation in remaining):
         return True
-    if any(operation.return_ns is not None and operation.return_ns < now for operation in left):
+    if any(operation.return_ns is not None and operation.return_ns < now for operation in remaining):
         return False
-    for place, operation in enumerate(left):
+    for place, operation in enumerate(remaining):
         if operation.call_ns <= now:
             for after in model(state, operation, now):
-                if _try(left[:place] + left[place + 1 :], now, after, model):
+                if _can_linearize(remaining[:place] + remaining[place + 1 :], now, after, model):
                     return True
-    # An operation is left that returns now or later, so the recursion ends.
-    return _try(left, now + 1, state, model)
+    # The recursion terminates, because `now` eventually passes the return time of a remaining operation.
+    return _can_linearize(remaining, now + 1, state, model)
 
 
 def _register(state: Any, operation: Operation, _now: int) -> list[Any]:

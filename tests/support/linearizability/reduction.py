@@ -1,9 +1,9 @@
-"""Reduce an illegal history to the few operations that show the violation.
+"""
+Reduce an illegal history to the few operations that demonstrate the violation.
 
-Only removals that would keep a legal history legal are made. So the rest is illegal for a reason that the whole history
-has. Removing a write whose value is read, for example, would show a bug that does not exist.
-
-What must not live here: texts for people (`explanation`).
+An operation is removed only if doing so could not make a legal history illegal, so any violation in the result is also
+present in the original. Removing a write whose value is later read, for example, would suggest a bug that does not
+exist.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from tests.support.linearizability.search import find_order
 
 __all__ = ["is_relevant", "reduced"]
 
-_STEPS_MAX: Final = 50_000  # for one search; beyond it, a candidate counts as not illegal
+_STEPS_MAX: Final = 50_000  # per search; a candidate that needs more steps is not accepted as illegal
 _STEPS_ALL_MAX: Final = 1_000_000
 
 
 def is_relevant(operation: Operation) -> bool:
     """
-    Whether an operation can influence the verdict.
+    Return True if `operation` can affect the verdict.
 
-    A failed operation did not happen. A get with an unknown output has no effect. A renew with an unknown outcome can
-    only extend a lease, and no other operation needs that.
+    A failed operation did not happen, and a get with an unknown output has no effect. A renew with an unknown outcome
+    can only extend a lease, which never makes another operation legal.
     """
     return operation.status == "ok" or (operation.status is None and operation.op not in ("get", "renew"))
 
@@ -36,8 +36,8 @@ def reduced(model: Model, operations: list[Operation], is_timed_out: Callable[[]
     Return a small illegal part of an illegal history.
 
     Args:
-        operations: Relevant operations of one key, sorted by call. They have no legal order.
-        is_timed_out: True ends the reduction early. The result is then valid, but longer.
+        operations: The relevant operations on one key, sorted by call time.
+        is_timed_out: Returns True to stop the reduction early. The result is then still valid, but longer.
     """
     steps_left = _STEPS_ALL_MAX
 
@@ -74,7 +74,7 @@ def reduced(model: Model, operations: list[Operation], is_timed_out: Callable[[]
 def _first_illegal_prefix(
     operations: list[Operation], is_illegal: Callable[[list[Operation]], bool]
 ) -> list[Operation]:
-    """Cut the history at the first return that makes it illegal. Operations that run then have an unknown outcome."""
+    """Return the shortest illegal prefix. Operations still in progress at its end get an unknown outcome."""
     ends = sorted({operation.return_ns for operation in operations if operation.return_ns is not None})
     low, high = 0, len(ends) - 1
     shortest = operations
@@ -102,10 +102,10 @@ def _prefix(operations: list[Operation], end_ns: int) -> list[Operation]:
 
 def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]:
     """
-    Return operations that may be removed, each in a group of its own.
+    Return the register operations that are safe to remove, each in a group of its own.
 
-    Without a read or a failed swap, the other operations still have their legal order. The same holds without a write,
-    if no other operation can have seen its value.
+    Removing a read or an unsuccessful swap never invalidates a legal order. Nor does removing a write whose value no
+    other operation can have seen.
     """
     groups = [[o] for o in operations if o.status == "ok" and (o.op == "get" or (o.op == "cas" and not o.output))]
     seen_values: dict[Any, int] = {}
@@ -132,10 +132,10 @@ def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]
 
 def _removable_of_lock(operations: list[Operation]) -> list[list[Operation]]:
     """
-    Return operations that may be removed, in groups: refusals, renewals, and all operations with one token.
+    Return the groups of lock operations that are safe to remove.
 
-    A grant is removed together with all operations of its token, unless an acquire was refused: that may need the
-    holder.
+    Refusals and renewals can be removed individually. A grant is removed together with all operations that use its
+    token, but only if no acquire was refused, because the grant may be what justifies that refusal.
     """
     groups = []
     of_token: dict[int, list[Operation]] = {}

@@ -1,15 +1,14 @@
-"""Search for a legal order of operations: Wing and Gong's algorithm with Lowe's memory.
+"""
+Search for a legal order of operations, using Wing and Gong's algorithm with Lowe's memoization.
 
-A legal order has every operation that returned. If one operation returned before another was called, it comes first.
-The model accepts all outputs in this order. An operation with an unknown outcome may come anywhere after its call, or
-be left out.
+An order is legal if it contains every operation that returned, the model accepts all outputs in that order, and an
+operation that returned before another was called comes first. An operation with an unknown outcome may appear anywhere
+after its call, or be left out.
 
-The search adds one operation after the other. When none can follow, it removes the last one and tries another. It
-remembers each position it has reached: (operations done, state). The operations done are a bitmap that begins at the
-first one not done, so it stays short in a long history. Of two visits with the same position, the one that has used
-fewer unknown operations can reach everything that the other can.
-
-What must not live here: the legal behaviour (`models`), and texts for people (`explanation`).
+The search appends one operation at a time, and backtracks when no operation can come next. It caches every position
+that it reaches, as a pair of the operations done and the model's state. The operations done are stored as a bitmap that
+starts at the first pending operation, so it stays short even in a long history. A position is skipped if it was already
+reached with a subset of the unknown operations, because that visit could reach everything that this one can.
 
 Sources: Wing and Gong, "Testing and verifying concurrent objects", JPDC 1993; Lowe, "Testing for
 linearizability", CCPE 2017; Porcupine (github.com/anishathalye/porcupine) for the undoable list.
@@ -23,19 +22,19 @@ from typing import Any, Final, Literal, NamedTuple
 
 from tests.support.linearizability.models import IMPOSSIBLE, Model, Step
 
-__all__ = ["Found", "find_order"]
+__all__ = ["SearchResult", "find_order"]
 
 _CHECK_TIME_STEPS: Final = 256
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """
     The result of a search.
 
     Args:
         result: "unknown" if the budget or the time was used up.
-        order: Numbers of the steps in a legal order. If there is none, one of the longest legal beginnings.
-        steps: Number of calls of the model.
+        order: The indexes of the steps in a legal order or, if there is none, in a longest legal prefix.
+        steps: The number of calls to the model.
     """
 
     result: Literal["legal", "illegal", "unknown"]
@@ -45,24 +44,25 @@ class Found(NamedTuple):
 
 def find_order(
     model: Model, steps: Sequence[Step], *, steps_max: int, is_timed_out: Callable[[], bool] | None = None
-) -> Found:
+) -> SearchResult:
     """
     Search for a legal order of the steps.
 
     Args:
-        steps: Sorted by call.
-        steps_max: Most calls of the model. This limits time and memory.
-        is_timed_out: Called now and then. True ends the search.
+        steps: The steps, sorted by call time.
+        steps_max: The maximum number of calls to the model, which bounds time and memory.
+        is_timed_out: Polled periodically. The search stops when it returns True.
     """
     return _Search(model, steps, steps_max, is_timed_out).run()
 
 
 class _Search:
     """
-    One search.
+    The state of one backtracking search.
 
-    `_next` and `_previous` link the events of the steps not done yet: event n is the call of step n, event count + n
-    its return. Steps with an unknown outcome never return, and are tried last, so they are in a list of their own.
+    `_next` and `_previous` form a doubly linked list of the events of pending steps. Event `n` is the call of step `n`,
+    and event `count + n` is its return. Steps with an unknown outcome never return and are tried last, so they are kept
+    in a separate list.
     """
 
     def __init__(
@@ -90,47 +90,48 @@ class _Search:
             self._next[before] = after
             self._previous[after] = before
 
-    def run(self) -> Found:
+    def run(self) -> SearchResult:
         model_apply, steps, count, head = self._model.apply, self._steps, self._count, self._head
         following, optional, is_timed_out = self._next, self._optional, self._is_timed_out
-        # Required steps done, numbered by call: all below `base`, and those in the bitmap `window`.
+        # Required steps are ranked by call time. Those ranked below `base` are done, as are those in the bitmap
+        # `window`.
         rank = {n: place for place, n in enumerate(self._required)}
         place_of = {n: place for place, n in enumerate(optional)}
         done_count = base = window = used = 0
         state = self._model.initial
         memory: dict[tuple[int, int, Any], list[int]] = {(base, window, state): [used]}
-        stack: list[tuple[int, int, int, int, Any]] = []  # (step, base, window, used, state) before each
+        stack: list[tuple[int, int, int, int, Any]] = []  # (step, base, window, used, state) for backtracking
         best: tuple[int, ...] = ()
-        best_count = asked = 0
+        best_count = model_calls = 0
         event = following[head]
-        place = 0  # in `optional`, tried after the required steps
+        place = 0  # index into `optional`, whose steps are tried after the required ones
         while done_count < len(rank):
-            # -- the next candidate: required steps called before the first return, then optional ones
+            # Pick a candidate: first the required steps called before the earliest return, then the optional ones.
             number = event
             if event >= count:
                 place = self._next_unknown(place, used, event)
                 if place == len(optional):
-                    # -- none can follow: remove the last one
-                    # Among equals, keep the one with the fewest optional steps.
+                    # No step can come next, so backtrack. Remember the longest order so far, preferring the one with
+                    # the fewest optional steps.
                     if done_count > best_count or (done_count == best_count and len(stack) < len(best)):
                         best_count, best = done_count, tuple(entry[0] for entry in stack)
                     if not stack:
-                        return Found("illegal", best, asked)
+                        return SearchResult("illegal", best, model_calls)
                     number, base, window, used, state = stack.pop()
                     if number in rank:
                         done_count -= 1
-                        self._put_back(number)
+                        self._relink(number)
                         event, place = following[number], 0
                     else:
                         event, place = self._first_return(), place_of[number] + 1
                     continue
                 number = optional[place]
-            if asked >= self._steps_max or (
-                is_timed_out is not None and asked % _CHECK_TIME_STEPS == 0 and is_timed_out()
+            if model_calls >= self._steps_max or (
+                is_timed_out is not None and model_calls % _CHECK_TIME_STEPS == 0 and is_timed_out()
             ):
-                return Found("unknown", max(best, tuple(entry[0] for entry in stack), key=len), asked)
-            asked += 1
-            # -- check that it can follow, and leads to a new position
+                return SearchResult("unknown", max(best, tuple(entry[0] for entry in stack), key=len), model_calls)
+            model_calls += 1
+            # Take the step if the model accepts it and it leads to a new position.
             after = model_apply(state, steps[number])
             if after is not IMPOSSIBLE:
                 base_after, window_after, used_after = base, window, used
@@ -148,17 +149,21 @@ class _Search:
                     base, window, used, state = base_after, window_after, used_after, after
                     if event < count:
                         done_count += 1
-                        self._take_out(number)
+                        self._unlink(number)
                     event, place = following[head], 0
                     continue
             if event < count:
                 event = following[event]
             else:
                 place += 1
-        return Found("legal", tuple(entry[0] for entry in stack), asked)
+        return SearchResult("legal", tuple(entry[0] for entry in stack), model_calls)
 
     def _next_unknown(self, place: int, used: int, event: int) -> int:
-        """Return the next unused place in `optional` whose step was called before this return event, or its end."""
+        """
+        Return the index of the next unused optional step that was called before the return `event`.
+
+        Return `len(self._optional)` if there is none.
+        """
         bound = self._steps[event - self._count].return_ns
         assert bound is not None
         while place < len(self._optional):
@@ -175,14 +180,14 @@ class _Search:
             event = self._next[event]
         return event
 
-    def _take_out(self, number: int) -> None:
+    def _unlink(self, number: int) -> None:
         for event in (number, number + self._count):
             before, after = self._previous[event], self._next[event]
             self._next[before] = after
             self._previous[after] = before
 
-    def _put_back(self, number: int) -> None:
-        # In reverse order, as each event still knows its neighbours.
+    def _relink(self, number: int) -> None:
+        # A removed event still points to its neighbours, so relinking in reverse order restores the list.
         for event in (number + self._count, number):
             before, after = self._previous[event], self._next[event]
             self._next[before] = self._previous[after] = event

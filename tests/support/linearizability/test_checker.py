@@ -1,4 +1,4 @@
-"""The checkers, on histories with known verdicts, and on many small ones against a naive checker."""
+"""Test the checker on histories with known verdicts, and compare it with the naive checker on random ones."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.support.linearizability.history import Operation
 from tests.support.linearizability.naive import is_lock_legal, is_register_legal
 
 
-def _o(text: str, client: str = "", key: str = "x") -> Operation:
+def _op(text: str, client: str = "", key: str = "x") -> Operation:
     """
-    Build an operation from `call..return op input -> output`. Without a return the outcome is unknown; `!` means
-    failed.
+    Parse an operation written as `call..return op input -> output`.
 
-    Values and tokens are numbers. `acquire 5` has a lease of 5, `acquire` has none. "no" means refused.
+    A missing return time means that the outcome is unknown. The output `!` means "failed", and `no` means "refused".
+    Values and tokens are integers. `acquire 5` has a lease of 5 ns, and a plain `acquire` has no lease.
     """
     left, _, right = text.partition("->")
     words, answer = left.split(), right.strip().replace("!", "")
@@ -53,11 +53,11 @@ def _o(text: str, client: str = "", key: str = "x") -> Operation:
 
 
 def _history(text: str) -> list[Operation]:
-    return [_o(part.strip()) for part in text.split(";")]
+    return [_op(part.strip()) for part in text.split(";")]
 
 
 LEGAL = {
-    "nothing": "0.. put 1",
+    "only an unknown put": "0.. put 1",
     "one after the other": "0..1 put 1; 2..3 get -> 1; 4..5 put 2; 6..7 get -> 2",
     "a missing key": "0..1 get -> none; 2..3 put 1; 4..5 delete -> yes; 6..7 get -> none; 8..9 delete -> no",
     "reads on both sides of a slow put": "0..10 put 1; 1..2 get -> none; 3..4 get -> 1; 5..6 get -> 1",
@@ -67,14 +67,14 @@ LEGAL = {
     "an unknown swap that is seen": "0..1 put 1; 2.. cas 1 2; 9..10 get -> 2",
     "an unknown delete": "0..1 put 1; 2.. delete; 9..10 get -> none",
     "a failed put that is not seen": "0..1 put 1; 2..3 put 2 -> !; 4..5 get -> 1",
-    "inserting where nothing is": "0..1 cas none 1 -> yes; 2..3 cas none 2 -> no; 4..5 cas 1 none -> yes; 6..7 get -> none",
+    "swaps on a missing key": "0..1 cas none 1 -> yes; 2..3 cas none 2 -> no; 4..5 cas 1 none -> yes; 6..7 get -> none",
     "swaps in the order of their answers": "0..9 cas 1 2 -> yes; 0..9 cas 2 3 -> yes; 0..9 put 1",
     "appends in either order": "0..9 append 1; 0..9 append 2; 10..11 get -> [2 1]",
-    "what touches overlaps": "0..5 put 1; 5..6 get -> none",
+    "operations that touch count as overlapping": "0..5 put 1; 5..6 get -> none",
     "grants one after the other": "0..1 acquire -> 3; 2..3 release 3 -> ok; 4..5 acquire -> 4; 6..7 renew 4 -> ok",
-    "a grant after the session ended": "0..1 acquire -> 3; 4..5 acquire -> 4; 6..7 release 3 -> no; 8..9 release 4 -> ok",
+    "a grant after session expiry": "0..1 acquire -> 3; 4..5 acquire -> 4; 6..7 release 3 -> no; 8..9 release 4 -> ok",
     "a grant at the end of a lease": "0..1 acquire 10 -> 1; 9..10 acquire 10 -> 2; 11..12 renew 1 -> no",
-    "a late renewal where nobody else came": "0..1 acquire 10 -> 1; 50..51 renew 1 -> ok; 52..60 acquire 10 -> 2",
+    "a late renewal of an uncontended lock": "0..1 acquire 10 -> 1; 50..51 renew 1 -> ok; 52..60 acquire 10 -> 2",
     "an acquire that waited": "0..1 acquire 10 -> 1; 2..30 acquire 10 -> 2; 5..6 renew 1 -> ok",
     "refused while held": "0..1 acquire 10 -> 1; 2..3 acquire 10 -> no; 4..5 release 1 -> ok",
     "refused while another gave up": "0..9 acquire 10 -> !; 1..2 acquire 10 -> no",
@@ -85,11 +85,11 @@ LEGAL = {
 
 ILLEGAL = {
     "a stale read": "0..1 put 1; 2..3 put 2; 4..5 get -> 1",
-    "a read that goes back": "0..1 put 1; 2..20 put 2; 3..4 get -> 2; 5..6 get -> 1",
+    "a read that goes back in time": "0..1 put 1; 2..20 put 2; 3..4 get -> 2; 5..6 get -> 1",
     "a lost update": "0..1 put 1; 2..3 put 2; 4..5 get -> none",
     "a dirty read": "0..1 put 1; 2..3 put 2 -> !; 4..5 get -> 2",
     "two swaps of one value": "0..1 put 1; 2..9 cas 1 2 -> yes; 2..9 cas 1 3 -> yes",
-    "a swap that failed though it fitted": "0..1 put 1; 2..3 cas 1 2 -> no",
+    "a swap that failed although the value matched": "0..1 put 1; 2..3 cas 1 2 -> no",
     "a value that was never written": "0..1 put 1; 2..3 get -> 7",
     "a value read before it was written": "0..1 get -> 1; 2..3 put 1",
     "an unknown put that is seen and then not": "0..1 put 1; 2.. put 2; 4..5 get -> 2; 6..7 get -> 1",
@@ -105,9 +105,9 @@ ILLEGAL = {
     "an append to a number": "0..1 put 1; 4..5 append 1",
     "two holders": "0..1 acquire 100 -> 1; 2..3 acquire 100 -> 2; 4..5 renew 1 -> ok",
     "two holders, one silent": "0..1 acquire 100 -> 1; 2..3 acquire 100 -> 2",
-    "two holders of sessions": "0..1 acquire -> 1; 2..3 acquire -> 2; 4..5 renew 1 -> ok",
+    "two holders without leases": "0..1 acquire -> 1; 2..3 acquire -> 2; 4..5 renew 1 -> ok",
     "a token that is used again": "0..1 acquire -> 1; 2..3 release 1 -> ok; 4..5 acquire -> 1",
-    "a token that goes back": "0..1 acquire -> 5; 2..3 release 5 -> ok; 4..5 acquire -> 4",
+    "a token that decreases": "0..1 acquire -> 5; 2..3 release 5 -> ok; 4..5 acquire -> 4",
     "a release by a stale holder": "0..1 acquire -> 1; 2..3 acquire -> 2; 4..5 release 1 -> ok",
     "a release of a token never granted": "0..1 acquire -> 1; 4..5 release 3 -> ok",
     "two releases of one grant": "0..1 acquire -> 1; 2..9 release 1 -> ok; 2..9 release 1 -> ok",
@@ -117,7 +117,9 @@ ILLEGAL = {
     "accepted after it was refused": "0..1 acquire -> 1; 2..3 renew 1 -> no; 4..5 release 1 -> ok",
     "refused though it is free": "0..1 acquire -> 1; 2..3 release 1 -> ok; 4..5 acquire -> no",
     "no room for the token of an unknown acquire": "0.. acquire; 1..2 release 1 -> ok; 3..4 acquire -> 1",
-    "a lease that waited for others": "0..50 acquire 10 -> 2; 10..20 acquire -> 1; 21..22 release 1 -> ok; 23..25 acquire -> 3",
+    "an early expiry of a lease that was granted late": (
+        "0..50 acquire 10 -> 2; 10..20 acquire -> 1; 21..22 release 1 -> ok; 23..25 acquire -> 3"
+    ),
 }
 
 
@@ -128,7 +130,6 @@ def _naive(operations: list[Operation]) -> bool:
 
 @pytest.mark.parametrize("text", LEGAL.values(), ids=LEGAL)
 def test_legal_histories_are_accepted(text: str) -> None:
-    """Some of them look like violations. The naive checker agrees."""
     operations = _history(text)
     assert check(operations) == Verdict("legal", "", 1, (), (), len(operations), check(operations).steps)
     assert _naive(operations)
@@ -136,7 +137,6 @@ def test_legal_histories_are_accepted(text: str) -> None:
 
 @pytest.mark.parametrize("text", ILLEGAL.values(), ids=ILLEGAL)
 def test_illegal_histories_are_rejected_and_explained(text: str) -> None:
-    """The naive checker agrees."""
     operations = _history(text)
     verdict = check(operations)
     assert verdict.result == "illegal" and len(verdict.illegal_keys) == 1
@@ -155,8 +155,7 @@ def test_values_compare_as_in_json() -> None:
     assert result(True, 1) == result(1, True) == result([1], 1) == result({"a": 1}, {"a": 2}) == "illegal"
 
 
-def test_text_is_appended_to_text() -> None:
-    """If the key holds text, `append` adds text. Otherwise a list grows."""
+def test_append_builds_a_string_if_the_key_holds_strings_and_a_list_otherwise() -> None:
     operations = [
         Operation("a", "append", "x", "one ", None, 0, 1, "ok"),
         Operation("a", "append", "x", "two", None, 2, 3, "ok"),
@@ -167,11 +166,11 @@ def test_text_is_appended_to_text() -> None:
     assert check([*operations[:2], operations[2]._replace(output="two")]).result == "illegal"
 
 
-def test_each_key_is_checked_by_itself() -> None:
-    """The order between keys does not matter. A lock and a register with the same name are two keys."""
-    operations = [_o("0..1 put 1", key="x"), _o("2..3 get -> none", key="y"), _o("2..3 acquire -> 1", key="x")]
+def test_each_key_is_checked_independently() -> None:
+    """A lock and a register with the same name count as separate keys."""
+    operations = [_op("0..1 put 1", key="x"), _op("2..3 get -> none", key="y"), _op("2..3 acquire -> 1", key="x")]
     assert check(operations).keys == 3 and check(operations).is_legal
-    verdict = check([*operations, _o("4..5 get -> 2", key="y"), _o("4..5 get -> 2", key="x")])
+    verdict = check([*operations, _op("4..5 get -> 2", key="y"), _op("4..5 get -> 2", key="x")])
     assert verdict.illegal_keys == ("register 'x'", "register 'y'")
     assert "Also not linearizable: register 'y'." in verdict.explanation
 
@@ -180,11 +179,10 @@ def test_each_key_is_checked_by_itself() -> None:
 
 
 def test_an_explanation_shows_only_the_relevant_operations() -> None:
-    """Two writes and the stale read remain of a long history."""
     operations = []
     for n in range(40):
-        operations += [_o(f"{4 * n}..{4 * n + 1} put {n}", "w"), _o(f"{4 * n + 2}..{4 * n + 3} get -> {n}", "r")]
-    operations.append(_o("161..162 get -> 7", "stale"))
+        operations += [_op(f"{4 * n}..{4 * n + 1} put {n}", "w"), _op(f"{4 * n + 2}..{4 * n + 3} get -> {n}", "r")]
+    operations.append(_op("161..162 get -> 7", "stale"))
     explanation = check(operations).explanation
     assert explanation == (
         "register 'x' is not linearizable. Shown by 3 of 81 operations:\n"
@@ -209,16 +207,16 @@ def test_an_explanation_shows_only_the_relevant_operations() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("0..1 put 1; 2..3 get -> 7", "no operation wrote that"),
         (ILLEGAL["a dirty read"], 'has the status "fail"'),
         (ILLEGAL["a value read before it was written"], "that was written later"),
         (ILLEGAL["two swaps of one value"], "it swapped and expected 1, but the register holds"),
         (ILLEGAL["two deletes of one value"], "it found a value, but the register holds nothing"),
-        (ILLEGAL["an append to a number"], "nothing can be appended, for the register holds 1"),
+        (ILLEGAL["an append to a number"], "nothing can be appended, because the register holds 1"),
         (ILLEGAL["two holders"], "before the lease could have expired: the lock is held with token 1, until 100 ns"),
-        (ILLEGAL["a token that goes back"], "it was granted token 4, but token 5 was granted before it"),
+        (ILLEGAL["a token that decreases"], "it was granted token 4, but token 5 was granted before it"),
         (ILLEGAL["a release by a stale holder"], "accepted with token 1, but the lock is held with token 2"),
         (ILLEGAL["an early refusal"], "it was refused before its lease could have expired"),
         (ILLEGAL["refused though it is free"], "it was refused, but the lock is free"),
@@ -227,12 +225,12 @@ def test_an_explanation_shows_only_the_relevant_operations() -> None:
         ("0..1 get -> 7; 2..3 put 1", "No operation can come first"),
     ],
 )
-def test_an_explanation_names_the_reason(text: str, said: str) -> None:
-    assert said in check(_history(text)).explanation
+def test_an_explanation_names_the_reason(text: str, message: str) -> None:
+    assert message in check(_history(text)).explanation
 
 
-def test_the_reduction_never_creates_another_reason() -> None:
-    """The write that a stale read saw stays. Without it the value would seem to come from nowhere."""
+def test_reducing_a_history_does_not_introduce_a_different_violation() -> None:
+    """If the write seen by a stale read were removed, the value would appear never to have been written."""
     explanation = check(_history("0..1 put 1; 2..3 get -> 1; 4..5 put 2; 6..7 get -> 1; 8..9 put 3")).explanation
     assert "3 of 5 operations" in explanation and "no operation wrote" not in explanation
     explanation = check(
@@ -244,49 +242,45 @@ def test_the_reduction_never_creates_another_reason() -> None:
 # -- limits --------------------------------------------------------------------------------------------------
 
 
-def _hard(key: str = "x", *, count: int = 14) -> list[Operation]:
-    """Concurrent operations and one read without any explanation, so that every order has to be tried."""
-    operations = [_o(f"0..9 put {n}", f"w{n}", key) for n in range(count)]
-    reads = [_o(f"0..9 cas {n} {n + 100} -> yes", f"s{n}", key) for n in range(count)]
-    return [*operations, *reads, _o("0..9 get -> 1000", "r", key)]
+def _hard_history(key: str = "x", *, count: int = 14) -> list[Operation]:
+    """Return many concurrent operations plus an impossible read, which forces the search to try every order."""
+    operations = [_op(f"0..9 put {n}", f"w{n}", key) for n in range(count)]
+    reads = [_op(f"0..9 cas {n} {n + 100} -> yes", f"s{n}", key) for n in range(count)]
+    return [*operations, *reads, _op("0..9 get -> 1000", "r", key)]
 
 
-def test_a_search_over_its_budget_is_unknown() -> None:
-    """It is never "legal". The explanation names the key."""
-    verdict = check(_hard(), steps_max=1000)
+def test_the_verdict_is_unknown_if_the_search_runs_out_of_steps() -> None:
+    verdict = check(_hard_history(), steps_max=1000)
     assert (verdict.result, verdict.unknown_keys, verdict.steps) == ("unknown", ("register 'x'",), 1000)
     assert "1 of 1 keys could not be checked" in verdict.explanation
 
 
-def test_the_budget_is_exact() -> None:
-    """With one step less the verdict is unknown."""
+def test_the_step_limit_is_exact() -> None:
     operations = _history(LEGAL["reads on both sides of a slow put"])
     steps = check(operations).steps
     assert check(operations, steps_max=steps).result == "legal"
     assert check(operations, steps_max=steps - 1).result == "unknown"
 
 
-def test_a_search_over_its_time_is_unknown() -> None:
-    """By the given clock."""
+def test_the_verdict_is_unknown_if_the_search_runs_out_of_time() -> None:
     ticks = iter(range(1000))
-    verdict = check(_hard(), time_limit_seconds=10, clock=lambda: next(ticks))
+    verdict = check(_hard_history(), time_limit_seconds=10, clock=lambda: next(ticks))
     assert verdict.result == "unknown"
     assert verdict.steps < 256 * 10
     assert check(_history("0..1 put 1"), time_limit_seconds=0, clock=lambda: 0).result == "unknown"
 
 
 def test_one_percent_of_the_keys_may_be_unknown() -> None:
-    """With more the history is unknown. With an illegal key it is illegal in any case."""
-    many = [_o("0..1 put 1", key=f"k{n}") for n in range(99)]
-    assert check([*many, *_hard()], steps_max=1000).result == "legal"
-    assert check([*many, *_hard()], steps_max=1000).unknown_keys == ("register 'x'",)
-    assert check([*many[1:], *_hard()], steps_max=1000).result == "unknown"
-    verdict = check([*_hard(), *_history(ILLEGAL["two holders"])], steps_max=1000)
+    many = [_op("0..1 put 1", key=f"k{n}") for n in range(99)]
+    assert check([*many, *_hard_history()], steps_max=1000).result == "legal"
+    assert check([*many, *_hard_history()], steps_max=1000).unknown_keys == ("register 'x'",)
+    assert check([*many[1:], *_hard_history()], steps_max=1000).result == "unknown"
+    verdict = check([*_hard_history(), *_history(ILLEGAL["two holders"])], steps_max=1000)
     assert verdict.result == "illegal" and verdict.unknown_keys == ("register 'x'",)
 
 
-def _made(rng: random.Random, *, count: int, keys: int, clients: int, unknown: float) -> list[Operation]:
-    """Build the history of a correct register. Each client begins its next operation when the last one has returned."""
+def _legal_history(rng: random.Random, *, count: int, keys: int, clients: int, unknown: float) -> list[Operation]:
+    """Generate a random history of correct registers, in which each client runs one operation at a time."""
     free = [0] * clients
     planned = []
     for serial in range(count):
@@ -322,9 +316,8 @@ def _made(rng: random.Random, *, count: int, keys: int, clients: int, unknown: f
 
 
 def test_a_thousand_operations_take_a_few_thousand_steps() -> None:
-    """On 20 keys, with 10 % unknown outcomes. A step takes about 3 microseconds."""
     for seed in range(5):
-        operations = _made(random.Random(seed), count=1000, keys=20, clients=20, unknown=0.1)
+        operations = _legal_history(random.Random(seed), count=1000, keys=20, clients=20, unknown=0.1)
         verdict = check(operations)
         assert verdict.is_legal and verdict.steps < 20_000
 
@@ -396,16 +389,15 @@ def test_locks_get_the_same_verdict_as_from_the_naive_checker(operations: list[O
     assert bool(verdict.explanation) == (verdict.result == "illegal")
 
 
-def test_the_document_shows_a_real_explanation() -> None:
-    """The example in docs/internals/simulation.md is the checker's own output."""
+def test_the_example_in_the_documentation_matches_the_real_output() -> None:
     document = (Path(__file__).resolve().parents[3] / "docs/internals/simulation.md").read_text(encoding="utf-8")
     shown = document.split("## Histories")[1].split("```text")[1].split("```")[0].strip()
     million = 1_000_000
     operations = [
-        _o(f"0..{million} put 1", "w"),
-        _o(f"{2 * million}.. put 2", "v"),
-        _o(f"{4 * million}..{5 * million} get -> 2", "r"),
-        _o(f"{6 * million}..{7 * million} get -> 1", "r"),
+        _op(f"0..{million} put 1", "w"),
+        _op(f"{2 * million}.. put 2", "v"),
+        _op(f"{4 * million}..{5 * million} get -> 2", "r"),
+        _op(f"{6 * million}..{7 * million} get -> 1", "r"),
     ]
-    operations += [_o(f"{n * million}..{(n + 1) * million} put {n}", "more") for n in range(10, 64)]
+    operations += [_op(f"{n * million}..{(n + 1) * million} put {n}", "more") for n in range(10, 64)]
     assert check(operations).explanation == shown

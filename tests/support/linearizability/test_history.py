@@ -1,4 +1,4 @@
-"""Histories are written and read without loss, and mistakes in them are errors."""
+"""Histories survive being written and read back, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.support.linearizability.history import HistoryError, HistoryWriter, O
 PUT = {"client": "a", "op": "put", "key": "x", "input": 1, "call_ns": 5}
 
 
-def _example(writer: HistoryWriter) -> None:
-    """Record one operation of each kind, with overlapping calls. The one of client "u" never ends."""
+def _record_examples(writer: HistoryWriter) -> None:
+    """Record one operation of each kind, with overlapping calls. The operation of client "u" never finishes."""
     first = writer.invoke("a", "put", "x", {"n": [1, None, "ü"]}, 10)
     swap = writer.invoke("b", "cas", "x", [None, 2], 11)
     writer.ok(first, None, 12)
@@ -32,18 +32,16 @@ def _example(writer: HistoryWriter) -> None:
 
 
 def test_load_returns_the_dumped_operations(tmp_path: Path) -> None:
-    """In the order of their calls."""
     writer = HistoryWriter()
-    _example(writer)
+    _record_examples(writer)
     writer.dump(tmp_path / "h")
     assert load(tmp_path / "h") == writer.operations
     assert [o.status for o in writer.operations[:3]] == ["ok", "fail", None]
 
 
 def test_a_killed_process_leaves_a_readable_history(tmp_path: Path) -> None:
-    """After any number of lines. Operations that ran have an unknown outcome."""
     writer = HistoryWriter(tmp_path / "all")
-    _example(writer)
+    _record_examples(writer)
     writer.close()
     assert load(tmp_path / "all") == writer.operations
     lines = (tmp_path / "all").read_bytes().splitlines(keepends=True)
@@ -58,8 +56,8 @@ def test_a_killed_process_leaves_a_readable_history(tmp_path: Path) -> None:
             assert operation in writer.operations or operation.status is None
 
 
-def test_equal_calls_of_one_client_are_two_operations(tmp_path: Path) -> None:
-    """A client that gave up may repeat the operation at the same time. One ends, the other stays unknown."""
+def test_identical_calls_by_one_client_are_separate_operations(tmp_path: Path) -> None:
+    """A client that gives up on an operation may retry it within the same clock tick."""
     writer = HistoryWriter(tmp_path / "stream")
     writer.invoke("a", "put", "x", 1, 5)
     writer.ok(writer.invoke("a", "put", "x", 1, 5), None, 6)
@@ -69,8 +67,8 @@ def test_equal_calls_of_one_client_are_two_operations(tmp_path: Path) -> None:
         assert sorted(o.return_ns or 0 for o in load(tmp_path / name)) == [0, 6]
 
 
-def test_files_of_several_processes_are_one_history(tmp_path: Path) -> None:
-    """They are merged by time. An end in one file does not complete an operation in another."""
+def test_files_from_several_processes_are_merged_by_time(tmp_path: Path) -> None:
+    """A result in one file must not complete an identical call in another file."""
     (tmp_path / "a").write_text(json.dumps(PUT | {"call_ns": 7}) + "\n")
     (tmp_path / "b").write_text(
         json.dumps(PUT | {"call_ns": 7, "return_ns": 8, "status": "ok"}) + "\n\n" + json.dumps(PUT) + "\n"
@@ -79,7 +77,6 @@ def test_files_of_several_processes_are_one_history(tmp_path: Path) -> None:
 
 
 def test_optional_keys_may_be_missing(tmp_path: Path) -> None:
-    """Without return_ns the outcome is unknown. With it, the status is "ok" by default."""
     path = tmp_path / "h"
     for more, expected in (
         ({}, (None, None)),
@@ -98,7 +95,7 @@ def test_optional_keys_may_be_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("{", "not JSON"),
         ("[1]", "not a JSON object"),
@@ -130,18 +127,14 @@ def test_optional_keys_may_be_missing(tmp_path: Path) -> None:
         ({"op": "renew", "input": {"token": 1}, "return_ns": 6, "output": True}, "the output of renew is not"),
     ],
 )
-def test_a_malformed_line_is_an_error(tmp_path: Path, line: Any, said: str) -> None:
-    """
-    Nothing is guessed.
-
-    A misspelt key would otherwise turn an output into an unknown outcome, and hide a violation.
-    """
+def test_a_malformed_line_is_an_error(tmp_path: Path, line: Any, message: str) -> None:
+    """A lenient parser could hide a violation: a misspelt key would turn a result into an unknown outcome."""
     path = tmp_path / "h"
     text = line if isinstance(line, str) else json.dumps(PUT | line)
     path.write_text(json.dumps(PUT) + "\n" + text + "\n")
     with pytest.raises(HistoryError) as caught:
         load(path)
-    assert f"{path}, line 2: " in str(caught.value) and said in str(caught.value)
+    assert f"{path}, line 2: " in str(caught.value) and message in str(caught.value)
 
 
 @pytest.mark.parametrize("key", ["client", "op", "key", "call_ns"])
@@ -158,13 +151,11 @@ def test_a_torn_last_line_is_an_error(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_is_an_error(tmp_path: Path) -> None:
-    """It is not an empty history."""
     with pytest.raises(HistoryError, match="nowhere: No such file"):
         load(tmp_path / "nowhere")
 
 
 def test_the_writer_refuses_malformed_operations() -> None:
-    """Nothing is recorded then."""
     writer = HistoryWriter()
     with pytest.raises(ValueError, match="unknown op"):
         writer.invoke("a", "push", "x", 1, 0)
@@ -177,6 +168,6 @@ def test_the_writer_refuses_malformed_operations() -> None:
     with pytest.raises(ValueError, match="return_ns"):
         writer.ok(token, True, 4)
     writer.ok(token, True, 6)
-    with pytest.raises(ValueError, match="has ended already"):
+    with pytest.raises(ValueError, match="has already finished"):
         writer.fail(token, 7)
     assert writer.operations == [Operation("a", "cas", "x", [1, 2], True, 5, 6, "ok")]
