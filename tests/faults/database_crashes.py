@@ -1,6 +1,5 @@
 """
-Crash and freeze real databases under transactions: `python -m tests.faults.database_crashes`, or
-`make database-crashes`.
+Crash and freeze real databases while transactions are running. Run this with `make database-crashes`.
 
 Every supported driver writes numbered rows to PostgreSQL or MariaDB, alone (one phase), with a map, or with the other
 database. Other clients write at the same time, so that a restarted PostgreSQL reuses transaction numbers. A server is
@@ -54,16 +53,14 @@ from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQL
 
 TIMEOUT_SECONDS: Final = 3
 FROZEN_SECONDS_MAX: Final = TIMEOUT_SECONDS + 2 + 5 + 5
-"""
-The longest that a transaction may take: its timeout, the watchdog's grace, one attempt to roll back, and some slack.
-"""
+"""The time limit for a transaction: its timeout, the watchdog's grace period, one rollback attempt, and some slack."""
 
 RECOVERY_SECONDS_MAX: Final = 60
-AIM_SECONDS_MAX: Final = 5
+MOMENT_WAIT_SECONDS_MAX: Final = 5
 DRIVER_ERRORS: Final = (psycopg.Error, pymysql.MySQLError, OSError)
 
 HELD: Final = "a held PREPARE or COMMIT"
-"""PostgreSQL's commits wait in a deferred trigger. Their transaction numbers may then not have reached the disk."""
+"""The moment when commits are blocked in a deferred trigger, so their transaction numbers may not be on disk yet."""
 
 _GATE: Final = """
     CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS
@@ -93,10 +90,10 @@ def wait_until(condition: Callable[[], object], seconds: float, problem: Callabl
 @dataclass
 class Database:
     """
-    A server, and the other clients that write to it.
+    A database server, and the unrelated clients that also write to it.
 
     Attributes:
-        moments: For each moment at which it can be hit, a query that finds the sessions that are at that moment.
+        moments: Maps each moment at which a fault can strike to a query that finds sessions at that moment.
     """
 
     name: str
@@ -119,12 +116,12 @@ class Database:
 
     @contextmanager
     def at(self, moment: str) -> Iterator[bool]:
-        """Wait for a moment, and enter the block with the server frozen. Yield whether the moment was seen."""
+        """Wait for the server to reach `moment`, then freeze it. Yield False if the wait timed out."""
         with closing(self.connect()) as connection:
             if moment == HELD:
-                self.others_may_write.clear()  # their commits would flush the log
+                self.others_may_write.clear()  # commits by other clients would flush the server's log
                 query(connection, "SELECT pg_advisory_lock(1)")
-            deadline, processes = time.monotonic() + AIM_SECONDS_MAX, self._processes()
+            deadline, processes = time.monotonic() + MOMENT_WAIT_SECONDS_MAX, self._processes()
             while not (found := query(connection, self.moments[moment])) and time.monotonic() < deadline:
                 pass
             _signal(processes, signal.SIGSTOP)
@@ -178,7 +175,7 @@ def open_mariadb(server: MariaDBServer) -> Database:
 
 @dataclass
 class Entry:
-    """One transaction, and what its caller was told."""
+    """A transaction and the outcome that was reported to its caller."""
 
     number: int
     driver: str
@@ -213,10 +210,10 @@ class Writer:
 
 
 class Rig:
-    """The databases, two clusters for threads and for tasks, and the writers."""
+    """The databases, a blocking and an async cluster, and one writer for each driver."""
 
     def __init__(self, stack: ExitStack, seed: int) -> None:
-        self._chance = random.Random(seed)
+        self._rng = random.Random(seed)
         self._numbers = itertools.count()
         self._stopping = threading.Event()
         self._writers: list[Writer] = []
@@ -310,7 +307,7 @@ class Rig:
                     cluster.map("entries")[str(entry.number)] = 1
                 elif others:
                     other.insert(tx, sql)
-            close_old_connections()  # as at the end of a request
+            close_old_connections()  # as Django does at the end of a request
 
     async def _run_tasks(self, postgresql: PostgreSQLServer, tasks_exist: threading.Event) -> None:
         async with coordlib.AsyncCluster.local() as cluster:
@@ -358,8 +355,8 @@ class Rig:
 
     def freeze(self, number: int) -> None:
         database = self._databases[number % 2]
-        with database.at(self._chance.choice(list(database.moments))):
-            # The first transactions meet the frozen server on old connections, and later ones have to connect.
+        with database.at(self._rng.choice(list(database.moments))):
+            # Wait for several transactions: the first use existing connections, and later ones must open new ones.
             writers = [writer for writer in self._writers if writer.database is database]
             self._await_each(writers, lambda entries: len(entries) >= 4, 4 * FROZEN_SECONDS_MAX, "hang")
             database.thaw()
@@ -367,7 +364,7 @@ class Rig:
         self.await_commits()
 
     def _choose(self) -> tuple[Database, str]:
-        return self._chance.choice([(each, moment) for each in self._databases for moment in each.moments])
+        return self._rng.choice([(each, moment) for each in self._databases for moment in each.moments])
 
     def await_commits(self) -> None:
         def has_committed_under_its_lock(entries: list[Entry]) -> bool:
@@ -378,7 +375,7 @@ class Rig:
     def _await_each(
         self, writers: list[Writer], condition: Callable[[list[Entry]], bool], seconds: float, problem: str
     ) -> None:
-        """Wait until the transactions that end from now on meet the condition, for each of the writers."""
+        """Wait until, for every writer, the transactions that finish from now on satisfy `condition`."""
         counts = [(writer, len(writer.entries)) for writer in writers]
 
         def waiting() -> list[str]:
@@ -422,7 +419,7 @@ class Rig:
                 "unknown": [entry.stores, []],
             }
             if present not in allowed.get(entry.outcome, []):
-                found.append(f"a false outcome: it is in {present}, but {entry}")
+                found.append(f"wrong outcome reported: {entry} was found in {present}")
             if entry.seconds > FROZEN_SECONDS_MAX:
                 found.append(f"too slow: {entry}")
         return found
@@ -435,9 +432,9 @@ def _url(server: PostgreSQLServer, driver: str) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Crash and freeze real databases under transactions.")
     parser.add_argument("--crashes", type=int, default=200, help="the number of times to kill a server")
-    parser.add_argument("--freezes", type=int, default=8, help="the number of times to freeze one")
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="chooses the faults")
-    parser.add_argument("--django-on-psycopg2", action="store_true", help="instead of psycopg 3")
+    parser.add_argument("--freezes", type=int, default=8, help="the number of times to freeze a server")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="seed for choosing faults")
+    parser.add_argument("--django-on-psycopg2", action="store_true", help="run Django on psycopg2 instead of psycopg 3")
     options = parser.parse_args()
     if options.django_on_psycopg2:
         import_module("tests.support.django_on_psycopg2")

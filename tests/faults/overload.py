@@ -1,10 +1,10 @@
 """
-Overload three members with each kind of work, from one client and from fifty, beside a bystander that holds a lock.
+Overload three members with each kind of work, from one client and from fifty, while a bystander holds a lock.
 
-Each run first measures the peak throughput at a moderate concurrency, and then offers ten times that rate. It fails if
-a member needs 256 MB, the term changes, the bystander loses its lock or gets an error, or the throughput falls below 80
-% of the peak. Arrivals are delayed while thousands of calls are outstanding, because clients have limited memory too.
-Linux only.
+Each run measures the peak throughput at moderate concurrency, and then offers ten times that rate. It fails if a
+member's memory reaches 256 MB, the term changes, the bystander loses its lock or gets an error, or throughput falls
+below 80 percent of the peak. New calls are delayed while thousands are outstanding, because clients have limited memory
+too. This works only on Linux.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ["main"]
 MEMORY_MB_MAX: Final = 256
 THROUGHPUT_SHARE_MIN: Final = 0.8
 OVERLOAD_FACTOR: Final = 10
-PEAK_IN_FLIGHT: Final = (16, 256)  # the peak is the best result among these
+PEAK_IN_FLIGHT: Final = (16, 256)  # the concurrency levels that are tried to find the peak
 IN_FLIGHT_MAX: Final = 3000  # limits the memory of the clients; further arrivals are delayed
 LARGE: Final = os.urandom(1_000_000)
 MEDIUM: Final = LARGE[:10_000]
@@ -42,7 +42,7 @@ class Result(NamedTuple):
     errors: dict[str, int]
 
 
-class Crowd:
+class LoadGenerator:
     """The clients that cause the overload, with a method for each kind of work."""
 
     def __init__(self, clusters: list[coordlib.AsyncCluster], revisions: Sequence[int]) -> None:
@@ -68,7 +68,7 @@ class Crowd:
         await cluster.map("pages").items()
 
     async def watches(self, cluster: coordlib.AsyncCluster, number: int) -> None:
-        # Each watch starts at another revision, because identical ones share a query.
+        # Start each watch at a different revision, because identical watches share a query.
         async with cluster.map("large").watch(since=self._revisions[number % IN_FLIGHT_MAX]) as changes:
             await anext(aiter(changes))
 
@@ -95,7 +95,7 @@ class Crowd:
         await cluster.map("written").put("key", LARGE)
 
     async def run(self, kind: str, seconds: float, per_second: float | None, in_flight: int) -> Result:
-        """Offer work at a rate, or as fast as it is done if that is None, and wait until all of it has ended."""
+        """Start `per_second` operations a second (or as many as possible if None), and wait for all to finish."""
         operation: Callable[[coordlib.AsyncCluster, int], Awaitable[None]] = getattr(self, kind)
         outcomes: Counter[str] = Counter()
         began, arrivals = monotonic(), count()
@@ -121,7 +121,7 @@ class Crowd:
 KINDS: Final = ("reads", "scans", "watches", "streams", "status", "writes", "large_writes")
 
 
-def _stand_by(cluster: coordlib.Cluster, seconds: float, violations: list[str]) -> float:
+def _run_bystander(cluster: coordlib.Cluster, seconds: float, violations: list[str]) -> float:
     """Take locks and read a small key at a modest rate. Return the 99th percentile of the calls' durations in ms."""
     durations, end = [], monotonic() + seconds
     lock, small = cluster.lock("brief"), cluster.map("small")
@@ -142,15 +142,15 @@ def _run(kind: str, clients: int, seconds: float) -> list[str]:
     violations: list[str] = []
     with Stage() as stage:
         servers = CoordlibServers(stage)
-        (crowd,) = stage.workers(partial(Crowd.open, servers.address, clients))
+        (generator,) = stage.workers(partial(LoadGenerator.open, servers.address, clients))
         bystander = stage.enter_context(coordlib.connect(**servers.address, session_ttl=5))
         grant, term, pids = bystander.lock("held").acquire(), bystander.stats()["term"], servers.pids()
-        trials = [crowd.call(Crowd.run, kind, seconds / 4, None, each) for each in PEAK_IN_FLIGHT]
+        trials = [generator.call(LoadGenerator.run, kind, seconds / 4, None, each) for each in PEAK_IN_FLIGHT]
         peak = max(trial.per_second for trial in trials)
         in_flight = STATUS_CALLS_MAX if kind in ("status", "large_writes") else IN_FLIGHT_MAX
-        crowd.begin(Crowd.run, kind, seconds, OVERLOAD_FACTOR * peak, in_flight)
-        p99_ms = _stand_by(bystander, seconds, violations)
-        loaded = crowd.answer()
+        generator.begin(LoadGenerator.run, kind, seconds, OVERLOAD_FACTOR * peak, in_flight)
+        p99_ms = _run_bystander(bystander, seconds, violations)
+        loaded = generator.answer()
         memory_mb, share = max(map(peak_memory_mb, pids)), loaded.per_second / peak
         checks = {
             f"a member needed {memory_mb:.0f} MB": memory_mb >= MEMORY_MB_MAX,
@@ -158,16 +158,16 @@ def _run(kind: str, clients: int, seconds: float) -> list[str]:
             "the bystander has lost its lock": grant is None or grant.lost,
             f"the throughput fell to {share:.0%}": share < THROUGHPUT_SHARE_MIN,
         }
-        crowd.kill()
+        generator.kill()
     violations += [text for text, has_failed in checks.items() if has_failed]
-    _say(
+    _print(
         f"{kind:<12} x {clients:<2}  {memory_mb:3.0f} MB  bystander's p99 {p99_ms:4.0f} ms  peak {peak:5.0f}/s, "
         f"overloaded {share:4.0%}  errors: {loaded.errors or 'none'}"
     )
     return violations
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
@@ -183,7 +183,7 @@ def main() -> int:
         for clients in options.clients:
             for violation in _run(kind, clients, options.seconds):
                 has_failed = True
-                _say(f"VIOLATION: {violation}")
+                _print(f"VIOLATION: {violation}")
     return int(has_failed)
 
 

@@ -1,7 +1,7 @@
 """
-Pods, as far as coordlib can tell: each has its own network and a volume, and its program is process 1.
+An imitation of Kubernetes pods. Each has its own network namespace and volume, and runs its program as PID 1.
 
-A hosts file stands for the cluster's name server. The settings come from the StatefulSet in docs/operate/deployment.md.
+A hosts file stands in for the cluster's DNS. The settings come from the StatefulSet in docs/operate/deployment.md.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from tests.support.programs import ROOT, until
 from tests.support.status_site import TOKEN, Site
 
 MEMBERS = ("shop-0", "shop-1", "shop-2")
-GRACE_SECONDS = 30  # the default of Kubernetes
+GRACE_SECONDS = 30  # the default termination grace period in Kubernetes
 SERVE = ("-m", "coordlib.cli", "serve", "--verbose", "--http", ":8000")
 
 Stream = int | IO[bytes]
 
 
 class Pods(ExitStack):
-    """The members, and two namespaces for clients: "client", and "outside", which has no name server."""
+    """Three member pods and two namespaces for clients: "client", and "outside", which cannot resolve pod names."""
 
     def __init__(self, workspace: Workspace) -> None:
         super().__init__()
@@ -49,13 +49,13 @@ class Pods(ExitStack):
         self.running: dict[str, subprocess.Popen[str]] = {}
         self.update_names()
         self._kubelet = self.enter_context(
-            ThreadPoolExecutor(initializer=_enter, initargs=(f"{workspace.tag}-client",))
+            ThreadPoolExecutor(initializer=_enter_namespace, initargs=(f"{workspace.tag}-client",))
         )
 
     def run(
         self, name: str, *arguments: str, stdin: Stream = subprocess.PIPE, stdout: Stream = subprocess.PIPE
     ) -> subprocess.Popen[str]:
-        """Start Python in a container of this pod."""
+        """Start Python in a new container of the pod `name`."""
         settings = {**self.settings, "NODE": name, "DATA_DIR": f"{name}/coordlib"}
         environment = {f"COORDLIB_{key}": value for key, value in settings.items()}
         environment |= {"PATH": os.environ["PATH"], "PYTHONPATH": f"{ROOT}:{ROOT / 'transports'}"}
@@ -74,7 +74,7 @@ class Pods(ExitStack):
         return process
 
     def start(self, *names: str, program: tuple[str, ...] = SERVE) -> None:
-        """Start members, and wait until they are alive. Only then the name server learns their addresses."""
+        """Start members, wait for their liveness probes to pass, and only then publish their addresses."""
         for name in names:
             self.running[name] = self.run(name, *program)
         self.await_probe("livez", *names)
@@ -89,7 +89,7 @@ class Pods(ExitStack):
         os.kill(int(Path(f"/proc/{parent}/task/{parent}/children").read_text()), number)
 
     def delete(self, *names: str) -> None:
-        """Each pod must end cleanly within the grace period. Its successor gets another address."""
+        """Terminate pods, and assert that they exit cleanly in time. Their replacements get new addresses."""
         for name in names:
             self.signal(name, signal.SIGTERM)
         for name in names:
@@ -97,7 +97,7 @@ class Pods(ExitStack):
             asyncio.run(self.network.move(name))
 
     def crash(self, *names: str) -> None:
-        """The machines of these pods fail. Their peers see no end of the connections."""
+        """Simulate a failure of the pods' machines, so that peers do not see the connections close."""
         for name in names:
             asyncio.run(self.network.move(name))
             self.signal(name, signal.SIGKILL)
@@ -137,7 +137,7 @@ class Pods(ExitStack):
                     raise AssertionError(f"unknown command: {line}")
 
     def _execute(self, pod: str, command: list[str], **streams: Stream) -> None:
-        name = "shop-0" if pod == "restore" else pod  # it has the settings and the volume of that pod
+        name = "shop-0" if pod == "restore" else pod  # the restore pod uses shop-0's settings and volume
         if command[0] == "coordlib":
             assert self.run(name, "-m", *command, **streams).wait(120) == 0, command
         else:
@@ -153,15 +153,16 @@ class Pods(ExitStack):
         until(lambda: all(self.get(name, path)[0] == 200 for name in names), 60)
 
     def await_health(self, name: str) -> None:
-        """Wait until this member is ready, and its page shows no problem."""
+        """Wait until a member is ready and its status page reports no problems."""
         self.await_probe("readyz", name)
-        until(lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy", 90)  # it may be unfit for 30 s
+        # A member may be reported as unfit to lead for 30 seconds.
+        until(lambda: json.loads(self.get(name, "overview")[1])["health"] == "healthy", 90)
 
-    def leads(self, name: str) -> bool:
+    def is_leader(self, name: str) -> bool:
         return "\ncoordlib_is_leader 1" in self.get(name, "metrics")[1]
 
 
-def _enter(space: str) -> None:
+def _enter_namespace(namespace: str) -> None:
     """Move this thread into a network namespace."""
-    with open(f"/run/netns/{space}") as file:
+    with open(f"/run/netns/{namespace}") as file:
         assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0

@@ -1,24 +1,25 @@
-"""`make powercuts`: cut the power of a real file system under the real log, again and again. No acknowledged
-data may be lost.
+"""
+Repeatedly cut the power to a real file system under the log, and check that no acknowledged data is lost.
 
-A child process writes to a log on its own file system (ext4 in an image, on a loop device): entries, terms
-and votes, replaced entries, its own and received snapshots, and compaction. It reports each call before and
-after it. At a random moment the file system is shut down (FS_IOC_SHUTDOWN without flushing its journal),
-which loses all data that is not in the image, like a power failure. The child is killed, and the image is
-mounted again. The log must then hold exactly the acknowledged data. The call in progress may be there
-completely or not at all. Every entry is compared byte by byte, and also term, vote and snapshot. Then the
-child continues with the same log. Some cuts happen while the log is opened. Before some syncs, part of the
-unsynced data is written back, as a kernel may do at any time. This tears batches.
+A child process writes to a log on its own file system, an ext4 image on a loop device. It appends and replaces entries,
+records terms and votes, saves local and received snapshots, and compacts the log, reporting to the parent before and
+after each call. At a random moment, the file system is shut down without flushing its journal (FS_IOC_SHUTDOWN). Like a
+power failure, this loses all data that has not reached the image.
 
-A control runs first, with fdatasync and fsync disabled. It must lose acknowledged writes. Otherwise the power
-is not really cut, and the test proves nothing.
+The child is then killed and the image remounted. The log must hold exactly the acknowledged data, plus either all or
+none of the call that was in progress. Entries, terms, votes and snapshots are compared byte for byte, and a new child
+continues with the same log. Some cuts happen while the log is being opened. To produce torn batches, part of the
+unsynced data is sometimes written back early, as the kernel may do at any time.
 
-It uses the disks of the rig, but no cluster: a majority would hide the loss of one log. Needs root.
+A control experiment runs first, with fdatasync and fsync disabled. It must lose acknowledged writes; otherwise the
+power cuts do not work and the test proves nothing.
+
+The test runs no cluster, because a majority would hide the loss of one log. It requires root. Use `make powercuts`, or:
 
     python -m tests.faults.powercuts [--cuts N] [--seed N] [--dir PATH]
 
-Exit codes: 0: nothing was lost. 1: data was lost, or the control lost nothing. 2: wrong arguments. 3: not
-possible on this machine.
+The exit code is 0 if nothing was lost, 1 if data was lost or the control lost nothing, 2 for invalid arguments, and 3
+if this machine cannot run the test.
 """
 
 from __future__ import annotations
@@ -61,20 +62,22 @@ _WRITE_BACK: Final = 2 | 4  # SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-# -- calls of the log --------------------------------------------------------------------------------------------
+# -- calls to the log --------------------------------------------------------------------------------------------
 
 
 class Write(NamedTuple):
     """
-    For each group: hard state, (term, first index, sizes of the entries), and the snapshot after which the log
-    restarts.
+    A call that writes a batch to the log.
+
+    Each item of `groups` holds a group number, a hard state, the term, first index and sizes of the entries, and the
+    snapshot after which the log restarts, if any.
     """
 
     serial: int
     groups: tuple[tuple[int, HardState | None, int, int, tuple[int, ...], SnapshotMeta | None], ...]
 
     def batch(self) -> list[Persist]:
-        """Return the entries. They are the same for every call, and different for every write."""
+        """Build the batch. Its contents are derived from `serial`, so that parent and child get the same bytes."""
         content = random.Random(self.serial)
         return [
             Persist(
@@ -91,7 +94,7 @@ class Write(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """A snapshot that becomes the newest one."""
+    """A call that saves a new snapshot."""
 
     serial: int
     group: int
@@ -105,7 +108,7 @@ class Snapshot(NamedTuple):
 
 
 class Compact(NamedTuple):
-    """Entries that may be removed."""
+    """A call that allows the log to discard a group's entries up to an index."""
 
     group: int
     up_to: int
@@ -116,14 +119,14 @@ class Compact(NamedTuple):
 
 Call = Write | Snapshot | Compact
 Message = Call | int | str
-"""A message of the child: a call before it is made, the time in ns after it has returned, or "opened"."""
+"""A message from the child: a call that it is about to make, the time in ns when that call returned, or "opened"."""
 
 
 class _CallSource:
-    """Draws random calls of a node, and tracks as much of the state as they need."""
+    """Generates random storage calls like those of a Raft node, tracking enough state to keep them valid."""
 
-    def __init__(self, recovered: RecoveredDisk, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, recovered: RecoveredDisk, rng: random.Random) -> None:
+        self._rng = rng
         self._terms: list[dict[int, int]] = []  # term of each index, by group
         self._base = [0] * GROUPS
         self._last = [0] * GROUPS
@@ -138,46 +141,46 @@ class _CallSource:
             self._term[group] = max(terms, default=0)
 
     def calls(self) -> Iterator[Call]:
-        chance = self._chance
+        rng = self._rng
         while True:
-            group = chance.randrange(GROUPS)
-            draw = chance.random()
+            group = rng.randrange(GROUPS)
+            draw = rng.random()
             if draw < 0.9:
-                groups = [group, 1 - group] if chance.random() < 0.3 else [group]
-                yield Write(chance.getrandbits(60), tuple(self._part(one) for one in groups))
+                groups = [group, 1 - group] if rng.random() < 0.3 else [group]
+                yield Write(rng.getrandbits(60), tuple(self._part(one) for one in groups))
             elif draw < 0.97 and self._last[group] > self._base[group]:
-                index = chance.randint(self._base[group] + 1, self._last[group])
+                index = rng.randint(self._base[group] + 1, self._last[group])
                 yield from self._snapshot(group, SnapshotMeta(index, self._terms[group][index], _VOTERS))
                 yield Compact(group, index)
             elif draw > 0.985:
                 # A snapshot received from a leader. The log restarts after it.
                 self._term[group] += 1
-                index = self._last[group] + chance.randint(1, 20)
+                index = self._last[group] + rng.randint(1, 20)
                 meta = SnapshotMeta(index, self._term[group], _VOTERS)
                 yield from self._snapshot(group, meta)
                 self._last[group] = index
                 self._terms[group].clear()
-                yield Write(chance.getrandbits(60), (self._part(group, meta),))
+                yield Write(rng.getrandbits(60), (self._part(group, meta),))
                 yield Compact(group, index)
 
     def _snapshot(self, group: int, meta: SnapshotMeta) -> Iterator[Call]:
-        chance = self._chance
-        yield Snapshot(chance.getrandbits(60), group, meta, chance.choice((10, 5000, 300_000)))
+        rng = self._rng
+        yield Snapshot(rng.getrandbits(60), group, meta, rng.choice((10, 5000, 300_000)))
         self._base[group] = meta.index
 
     def _part(
         self, group: int, restored: SnapshotMeta | None = None
     ) -> tuple[int, HardState | None, int, int, tuple[int, ...], SnapshotMeta | None]:
-        chance = self._chance
+        rng = self._rng
         hard_state = None
         first = self._last[group] + 1
-        if chance.random() < 0.15:
+        if rng.random() < 0.15:
             self._term[group] += 1
-            hard_state = HardState(self._term[group], chance.choice(("", "a", "b")))
-            if restored is None and chance.random() < 0.5 and self._last[group] > self._base[group]:
-                first = chance.randint(max(self._base[group] + 1, self._last[group] - 5), self._last[group])
-        size = chance.choice((0, 30, 30, 200, 200, 5000, 60_000))
-        sizes = tuple(chance.randint(0, size) for _ in range(chance.randint(hard_state is None, 4)))
+            hard_state = HardState(self._term[group], rng.choice(("", "a", "b")))
+            if restored is None and rng.random() < 0.5 and self._last[group] > self._base[group]:
+                first = rng.randint(max(self._base[group] + 1, self._last[group] - 5), self._last[group])
+        size = rng.choice((0, 30, 30, 200, 200, 5000, 60_000))
+        sizes = tuple(rng.randint(0, size) for _ in range(rng.randint(hard_state is None, 4)))
         term = max(1, self._term[group])
         self._term[group] = term
         if sizes:
@@ -193,28 +196,28 @@ class _DelayingFileSystem(PosixFileSystem):
     """
     The real file system, with random delays before syncs.
 
-    During a delay the kernel may write back some pages. This class triggers that.
+    Before delaying a file's sync, it writes back a random subset of the pages last written, as the kernel might.
 
     Args:
         skips_syncs: Never sync, to break the guarantee on purpose.
     """
 
-    def __init__(self, chance: random.Random, skips_syncs: bool) -> None:
+    def __init__(self, rng: random.Random, skips_syncs: bool) -> None:
         super().__init__()
-        self.chance = chance
+        self.rng = rng
         self.skips_syncs = skips_syncs
 
     def open(self, path: str, *, create: bool = False) -> File:
         return _DelayingFile(self, super().open(path, create=create), path)
 
     def sync_directory(self, path: str) -> None:
-        if self.chance.random() < 0.2:
+        if self.rng.random() < 0.2:
             self.delay()
         if not self.skips_syncs:
             super().sync_directory(path)
 
     def delay(self) -> None:
-        sleep(self.chance.uniform(0, 0.015))
+        sleep(self.rng.uniform(0, 0.015))
 
 
 class _DelayingFile:
@@ -222,7 +225,7 @@ class _DelayingFile:
         self._fs = fs
         self._file = file
         self._path = path
-        self._pages = range(0)  # of the last write
+        self._pages = range(0)  # the pages touched by the last write
         self.pread = file.pread
         self.allocate = file.allocate
         self.size = file.size
@@ -234,14 +237,14 @@ class _DelayingFile:
         self._pages = range(offset // PAGE_SIZE, (offset + len(data) - 1) // PAGE_SIZE + 1)
 
     def datasync(self) -> None:
-        if self._fs.chance.random() < 0.3:
+        if self._fs.rng.random() < 0.3:
             self._write_back_something()
             self._fs.delay()
         if not self._fs.skips_syncs:
             self._file.datasync()
 
     def _write_back_something(self) -> None:
-        pages = [page for page in self._pages if self._fs.chance.random() < 0.5]
+        pages = [page for page in self._pages if self._fs.rng.random() < 0.5]
         try:
             descriptor = os.open(self._path, os.O_RDONLY)
         except FileNotFoundError:
@@ -267,12 +270,12 @@ def _storage(fs: PosixFileSystem, directory: str, *, segment_size_bytes: int = 1
 
 
 def _run_child(directory: str, out: Connection, seed: int, skips_syncs: bool) -> None:
-    """The child: make calls until the power cut, and report each before and after it."""
-    chance = random.Random(seed)
+    """Make storage calls until the power is cut, reporting to the parent before and after each one."""
+    rng = random.Random(seed)
     fs = _DelayingFileSystem(random.Random(seed), skips_syncs)
-    storage = _storage(fs, directory, segment_size_bytes=chance.choice((1 << 16, 1 << 18, 16 << 20)))
+    storage = _storage(fs, directory, segment_size_bytes=rng.choice((1 << 16, 1 << 18, 16 << 20)))
     try:
-        source = _CallSource(storage.open(), chance)
+        source = _CallSource(storage.open(), rng)
         out.send("opened")
         for call in source.calls():
             out.send(call)
@@ -289,10 +292,10 @@ def _run_child(directory: str, out: Connection, seed: int, skips_syncs: bool) ->
 class _Machine:
     """A file system that can be shut down, and a child that writes to it."""
 
-    def __init__(self, disk: LoopDisk, chance: random.Random, skips_syncs: bool) -> None:
+    def __init__(self, disk: LoopDisk, rng: random.Random, skips_syncs: bool) -> None:
         self.directory = str(disk.data_dir)
         self._disk = disk
-        self._chance = chance
+        self._rng = rng
         self._skips_syncs = skips_syncs
         self._child: multiprocessing.process.BaseProcess | None = None
         self._pipe: Connection | None = None
@@ -301,13 +304,13 @@ class _Machine:
         """Start the child, which opens the log."""
         context = multiprocessing.get_context("fork")
         self._pipe, theirs = context.Pipe(duplex=False)
-        arguments = (self.directory, theirs, self._chance.getrandbits(60), self._skips_syncs)
+        arguments = (self.directory, theirs, self._rng.getrandbits(60), self._skips_syncs)
         self._child = context.Process(target=_run_child, args=arguments, daemon=True)
         self._child.start()
         theirs.close()
 
     def listen(self, seconds: float) -> Iterator[Message]:
-        """Yield the child's messages for this time, or until it ends."""
+        """Yield the child's messages until `seconds` have passed or the child exits."""
         assert self._pipe is not None
         end = monotonic() + seconds
         try:
@@ -316,7 +319,7 @@ class _Machine:
                 if monotonic() >= end:
                     return
         except (EOFError, OSError):
-            return  # it has ended, perhaps within a message
+            return  # the child has exited, possibly in the middle of a message
 
     def cut(self) -> tuple[list[Message], int]:
         """
@@ -324,7 +327,7 @@ class _Machine:
 
         Return the last messages and the time of the cut.
         """
-        if self._chance.random() < 0.5:
+        if self._rng.random() < 0.5:
             self._kill()
             cut_ns = self._disk.shut_down()
         else:
@@ -356,34 +359,34 @@ class _Machine:
 # -- the check -----------------------------------------------------------------------------------------------------
 
 
-class _Cutting:
-    """Cuts the power, and compares the log with a memory storage that has executed the same calls."""
+class _Experiment:
+    """Cuts the power and compares the recovered log with a `MemoryStorage` that has executed the same calls."""
 
-    def __init__(self, power: _Machine, chance: random.Random) -> None:
-        self._power = power
-        self._chance = chance
+    def __init__(self, machine: _Machine, rng: random.Random) -> None:
+        self._machine = machine
+        self._rng = rng
         self.cuts = self.acknowledged = self.in_progress = self.torn = self.while_recovering = 0
         self.violations: list[str] = []
         self._reset()
 
     def _reset(self) -> None:
-        if os.path.exists(self._power.directory):
-            shutil.rmtree(self._power.directory)
-            self._power.sync()
+        if os.path.exists(self._machine.directory):
+            shutil.rmtree(self._machine.directory)
+            self._machine.sync()
         self._model = MemoryStorage(node_id="a", cluster_name="powercuts", new_disk_id=b"0123456789abcdef")
         self._model.open()
 
     def cut_once(self) -> None:
         """Run the child, cut the power at a random moment, and check the log."""
-        power, chance = self._power, self._chance
-        power.start()
+        machine, rng = self._machine, self._rng
+        machine.start()
         messages: list[Message] = []
-        if chance.random() < 0.2:
-            messages += power.listen(chance.uniform(0, 0.004))
+        if rng.random() < 0.2:
+            messages += machine.listen(rng.uniform(0, 0.004))
         else:
-            messages += _until_opened(power)
-            messages += power.listen(chance.uniform(0, LIFE_SECONDS_MAX))
-        last, cut_ns = power.cut()
+            messages += _until_opened(machine)
+            messages += machine.listen(rng.uniform(0, LIFE_SECONDS_MAX))
+        last, cut_ns = machine.cut()
         messages += last
         self.cuts += 1
         self.while_recovering += "opened" not in messages
@@ -409,11 +412,11 @@ class _Cutting:
 
     def _check(self, uncertain: list[Call]) -> str:
         """
-        Open the log after a cut.
+        Open the log after a cut, and describe what is wrong with it, or return "" if it is correct.
 
-        Return its violation, or "". Of the uncertain calls, the first ones may have happened.
+        Any prefix of the `uncertain` calls may have taken effect.
         """
-        storage = _storage(PosixFileSystem(), self._power.directory)
+        storage = _storage(PosixFileSystem(), self._machine.directory)
         try:
             recovered = storage.open()
             self.torn += any("torn" in note for note in recovered.notes)
@@ -435,9 +438,9 @@ class _Cutting:
         return _state(self._model, self._model.open())
 
 
-def _until_opened(power: _Machine) -> list[Message]:
+def _until_opened(machine: _Machine) -> list[Message]:
     messages: list[Message] = []
-    for message in power.listen(START_SECONDS_MAX):
+    for message in machine.listen(START_SECONDS_MAX):
         messages.append(message)
         if message == "opened":
             return messages
@@ -477,7 +480,7 @@ def _difference(
                 same += 1
             differences.append(
                 f"group {number}: {len(there.entries)} entries, acknowledged {len(due.entries)}, "
-                f"equal up to the {same}th"
+                f"of which the first {same} match"
             )
     return "; ".join(differences)
 
@@ -485,24 +488,26 @@ def _difference(
 # -- the command ---------------------------------------------------------------------------------------------------
 
 
-def _cut_often(cuts: int, seed: int, directory: Path, *, skips_syncs: bool) -> _Cutting:
-    chance, disk = random.Random(seed), LoopDisk(directory, IMAGE_SIZE_BYTES)
-    power = _Machine(disk, chance, skips_syncs)
+def _run_experiment(cuts: int, seed: int, directory: Path, *, skips_syncs: bool) -> _Experiment:
+    rng, disk = random.Random(seed), LoopDisk(directory, IMAGE_SIZE_BYTES)
+    machine = _Machine(disk, rng, skips_syncs)
     try:
         asyncio.run(disk.open())
-        cutting = _Cutting(power, chance)
+        experiment = _Experiment(machine, rng)
         for _ in range(cuts):
-            cutting.cut_once()
+            experiment.cut_once()
     finally:
-        power.close()
-    return cutting
+        machine.close()
+    return experiment
 
 
 def main() -> int:
     """Run the test, print the results, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.powercuts", description=__doc__)
     parser.add_argument("--cuts", type=int, default=1000)
-    parser.add_argument("--seed", type=int, default=0, help="for the calls and the moments; 0: a new one")
+    parser.add_argument(
+        "--seed", type=int, default=0, help="seed for the calls and the timing of cuts (default: random)"
+    )
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="directory for the image")
     options = parser.parse_args()
     seed = options.seed or random.SystemRandom().randrange(1, 1 << 31)
@@ -511,24 +516,24 @@ def main() -> int:
     use_own_mounts()
     with Workspace(options.dir) as workspace:
         if why := asyncio.run(capabilities.find(workspace, [capabilities.DISKS]))[capabilities.DISKS]:
-            print(f"powercuts: not possible here: {why}", file=sys.stderr)
+            print(f"powercuts: cannot run on this machine: {why}", file=sys.stderr)
             return EXIT_IMPOSSIBLE
         control_cuts = max(CONTROL_CUTS_MIN, options.cuts // 50)
-        control = _cut_often(control_cuts, seed, workspace.directory / "control", skips_syncs=True)
+        control = _run_experiment(control_cuts, seed, workspace.directory / "control", skips_syncs=True)
         print(f"control: without fsync {len(control.violations)} of {control_cuts} cuts lost data", flush=True)
-        cutting = _cut_often(options.cuts, seed, workspace.directory / "log", skips_syncs=False)
+        experiment = _run_experiment(options.cuts, seed, workspace.directory / "log", skips_syncs=False)
     if not control.violations:
-        cutting.violations.append("the control lost nothing, so the power was not really cut")
-    if not cutting.acknowledged:
-        cutting.violations.append("no call was acknowledged")
-    for violation in cutting.violations[:20]:
+        experiment.violations.append("the control lost nothing, so the power was not really cut")
+    if not experiment.acknowledged:
+        experiment.violations.append("no call was acknowledged")
+    for violation in experiment.violations[:20]:
         print(f"VIOLATION: {violation}")
     print(
-        f"{cutting.cuts} power cuts ({cutting.while_recovering} before the log was open, "
-        f"{cutting.in_progress} during a call): {cutting.acknowledged} acknowledged calls, "
-        f"{cutting.torn} torn tails, {len(cutting.violations)} violations"
+        f"{experiment.cuts} power cuts ({experiment.while_recovering} before the log was open, "
+        f"{experiment.in_progress} during a call): {experiment.acknowledged} acknowledged calls, "
+        f"{experiment.torn} torn tails, {len(experiment.violations)} violations"
     )
-    return 1 if cutting.violations else 0
+    return 1 if experiment.violations else 0
 
 
 if __name__ == "__main__":

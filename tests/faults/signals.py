@@ -1,4 +1,5 @@
-"""Exceptions of a signal handler in `@locked` and `@transactional`: no lock is leaked, and no later write is lost.
+"""
+Check that an exception from a signal handler in `@locked` or `@transactional` leaks no lock and loses no later write.
 
 `python -m tests.faults.signals [COUNT]` sends real signals at random moments, 100,000 by default. The test suite runs
 the same checks with a few interrupts at fixed points.
@@ -24,7 +25,7 @@ WAIT_SECONDS = 30
 
 class Workloads:
     """
-    What is interrupted, and what must hold afterwards.
+    The operations to interrupt, and the check that must pass afterwards.
 
     Each workload takes the lock "a", or writes to the map "m".
     """
@@ -53,7 +54,11 @@ class Workloads:
         raise Signal
 
     def check(self) -> None:
-        """Call it while the exception is handled: its traceback keeps the interrupted frames alive."""
+        """
+        Assert that the cluster is still usable and that no transaction was partly committed.
+
+        Call this while handling the exception, when its traceback still keeps the interrupted frames alive.
+        """
         self._checks += 1
         self.transactional(self._values.put)("later", self._checks)
         assert contextvars.Context().run(self._values.get, "later") == self._checks, "a later write is lost"
@@ -90,7 +95,7 @@ def main(count: int) -> None:
     hits = Counter[str]()
     with coordlib.local() as cluster:
         workloads = Workloads(cluster)
-        seconds = dict.fromkeys(WORKLOADS, 0.01)  # how long each takes
+        seconds = dict.fromkeys(WORKLOADS, 0.01)  # the estimated duration of each workload
         while hits.total() < count:
             name = random.choice(list(WORKLOADS))
             began = time.perf_counter()
@@ -101,7 +106,7 @@ def main(count: int) -> None:
                 finally:
                     signal.setitimer(signal.ITIMER_REAL, 0)
             except (Signal, coordlib.TransactionAborted) as error:
-                cause = error.__cause__ or error  # in a branch's method, it is a vote of NO
+                cause = error.__cause__ or error  # an exception in a branch's method counts as a NO vote
                 assert isinstance(cause, Signal)
                 if cause.args:
                     hits[name] += 1

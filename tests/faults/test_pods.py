@@ -1,7 +1,7 @@
 """
-The situations of docs/operate/deployment.md and of secrets, in network namespaces.
+Test the documented Kubernetes procedures, including secret rotation, on imitated pods.
 
-`pytest -s` prints the longest waits.
+Run with `pytest -s` to see how long the slowest write took in each scenario.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def lifespan(app):
     await cluster.close()
 
 async def order(request):
-    grant = await cluster.lock("order").acquire()  # only the end of the session releases it
+    grant = await cluster.lock("order").acquire()  # released only when the session closes
     while not server.should_exit:
         await asyncio.sleep(0.05)
     return PlainTextResponse(str(await cluster.counter("orders").add(guard=grant)))
@@ -76,7 +76,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
 
 @contextmanager
 def writing(pods: Pods, where: str = "client", endpoint: str = "", timeout: float = 10) -> Iterator[None]:
-    """A client holds a lock, and counts until after the block. No write may fail, be lost, or count twice."""
+    """Run a client that increments a counter under a lock throughout the block. Each write must apply once."""
     writer = pods.run(where, "-c", WRITER, endpoint, str(timeout))
     assert writer.stdout is not None and writer.stdout.readline() == "writing\n"
     yield
@@ -85,7 +85,7 @@ def writing(pods: Pods, where: str = "client", endpoint: str = "", timeout: floa
 
 
 def test_pods_start_one_after_another_and_all_restart_with_new_addresses(pods: Pods) -> None:
-    """At first the names of the others do not exist. After the crash they lead to the old addresses for a while."""
+    """A pod cannot resolve its peers' names at first, and after the crash they briefly resolve to old addresses."""
     for name in MEMBERS:
         assert all(pods.get(earlier, "readyz")[0] == 503 for earlier in pods.running)
         pods.start(name)
@@ -94,16 +94,16 @@ def test_pods_start_one_after_another_and_all_restart_with_new_addresses(pods: P
         pods.crash(*MEMBERS)
         pods.start(*MEMBERS)
         pods.await_probe("readyz", *MEMBERS)
-    pods.delete(*MEMBERS)  # the last one has no quorum
+    pods.delete(*MEMBERS)  # the last pod must exit cleanly even without a quorum
 
 
 def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
-    """Its last request still writes. Its lock is free at once, and not only after the session's time."""
+    """A request in flight must still be able to write, and its lock must be released before the session's TTL."""
     pods.settings["SESSION_TTL"] = "120"
     pods.start(*MEMBERS, program=("-c", APPLICATION))
     pods.await_probe("readyz", *MEMBERS)
     with writing(pods), ThreadPoolExecutor() as pool:
-        other, _, leader = sorted(MEMBERS, key=pods.leads)
+        other, _, leader = sorted(MEMBERS, key=pods.is_leader)
         request = pool.submit(pods.get, leader, "order")
         until(lambda: 'kind="locks"} 2' in pods.get(other, "metrics")[1])
         pods.delete(leader)
@@ -112,7 +112,7 @@ def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
 
 
 def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
-    """Each pod is replaced as soon as the status shows no problem. The client is always one step behind."""
+    """The writing client starts before each rotation step, so its secrets are always one step out of date."""
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
     for step in (["rotate"], ["rotate", "--finish"]):
@@ -128,16 +128,17 @@ def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
 
 def test_members_and_clients_use_published_ports(pods: Pods) -> None:
     """
-    No member reaches its own published port.
+    Published ports make some addresses unreachable.
 
-    The client outside knows one follower, and cannot look up the others.
+    A member cannot reach its own published port. The outside client knows one follower's address, and cannot resolve
+    the names of the other members.
     """
     for name in MEMBERS:
         asyncio.run(pods.network.publish(name, 17400))
     pods.settings["MEMBERS"] = pods.settings["MEMBERS"].replace(":7400", ":17400")
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
-    follower, _, leader = sorted(MEMBERS, key=pods.leads)
+    follower, _, leader = sorted(MEMBERS, key=pods.is_leader)
     pods.await_health(follower)
     doctor = pods.run(follower, "-m", "coordlib.cli", "doctor")
     report = doctor.communicate(timeout=60)[0]

@@ -1,4 +1,4 @@
-"""A few real power cuts of a real file system. `make powercuts` runs a thousand."""
+"""A short run of the power cut test. `make powercuts` performs a thousand cuts."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ import pytest
 from tests.faults.powercuts import EXIT_IMPOSSIBLE
 
 
-def test_power_cuts_lose_nothing_acknowledged(tmp_path: Path) -> None:
-    """Ten cuts lose nothing. Ten control cuts without fsync must lose something, which shows that the cuts work."""
+def test_power_cuts_lose_no_acknowledged_data(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.faults.powercuts", "--cuts=10", "--seed=3", f"--dir={tmp_path}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     if done.returncode == EXIT_IMPOSSIBLE and os.environ.get("REQUIRE_FAULTS") != "1":

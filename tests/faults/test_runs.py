@@ -1,4 +1,4 @@
-"""Small runs: a healthy cluster passes, and planted defects are found."""
+"""Short runs of the fault rig, which must pass a healthy cluster and detect planted defects."""
 
 from __future__ import annotations
 
@@ -14,20 +14,19 @@ from tests.faults.rig.workspace import members_in
 pytestmark = pytest.mark.slow
 
 COMMAND = (sys.executable, "-m", "tests.faults.rig", "--network", "proxy", "--minutes", "0.01")
-HANG_SECONDS = 400  # a run shares the machine with other tests
+TIMEOUT_SECONDS = 400  # generous, because other tests run at the same time
 
 
 def run(directory: Path, arguments: str) -> tuple[int, str, list[Path]]:
-    """Return the exit code, the output, and what is left in the directory."""
+    """Run the rig, and return its exit code, its output, and the paths that it left in `directory`."""
     command = [*COMMAND, *arguments.split(), "--dir", str(directory)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
     assert members_in(directory) == []
     return done.returncode, done.stdout + done.stderr, sorted(directory.iterdir())
 
 
-def test_killed_paused_and_cut_off_members_violate_nothing(tmp_path: Path) -> None:
-    """Each fault had an effect, the histories are not trivial, and nothing stays on the machine."""
-    code, text, left = run(tmp_path, "--faults kill-leader,pause,cut-two-way --seed 3")  # a short pause
+def test_kills_pauses_and_partitions_cause_no_violations(tmp_path: Path) -> None:
+    code, text, left = run(tmp_path, "--faults kill-leader,pause,cut-two-way --seed 3")  # this seed picks a short pause
     assert code == 0, text
     for fault in ("kill-leader", "pause", "cut-two-way"):
         (line,) = [line for line in text.splitlines() if line.split()[:1] == [fault]]
@@ -38,16 +37,12 @@ def test_killed_paused_and_cut_off_members_violate_nothing(tmp_path: Path) -> No
     assert left == []
 
 
-def test_faults_of_only_the_member_or_only_the_application_violate_nothing(tmp_path: Path) -> None:
+def test_faults_that_hit_only_a_member_or_only_its_application_cause_no_violations(tmp_path: Path) -> None:
     code, text, left = run(tmp_path, "--faults kill-application,kill-member,pause-member,pause-application --seed 3")
     assert (code, left) == (0, []), text
 
 
-def test_planted_defects_are_found(tmp_path: Path) -> None:
-    """
-    A lost write, a stale read, two holders of a lock, and a fault without an effect. The kept histories alone are
-    illegal.
-    """
+def test_planted_defects_are_detected_and_the_evidence_is_kept(tmp_path: Path) -> None:
     code, text, left = run(tmp_path, "--faults cut-two-way --sabotage lost-write,stale-read,two-holders,no-effect")
     assert code == 1, text
     assert "was acknowledged to" in text
@@ -64,10 +59,10 @@ def test_planted_defects_are_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(
-    os.environ.get("REQUIRE_FAULTS") != "1", reason="power cuts need root: REQUIRE_FAULTS=1 demands them"
+    os.environ.get("REQUIRE_FAULTS") != "1", reason="power cuts need root; set REQUIRE_FAULTS=1 to run them"
 )
-def test_a_power_cut_finds_an_fsync_that_does_nothing(tmp_path: Path) -> None:
-    """This also proves that the power cuts lose unsynced data."""
+def test_a_power_cut_exposes_an_fsync_that_does_nothing(tmp_path: Path) -> None:
+    """Detecting a disabled fsync also proves that the rig's power cuts really lose unsynced data."""
     # This seed cuts the power before it kills the processes.
     code, text, _ = run(tmp_path, "--faults power-cut-all --sabotage no-fsync --seed 11")
     assert code == 1, text
@@ -75,13 +70,13 @@ def test_a_power_cut_finds_an_fsync_that_does_nothing(tmp_path: Path) -> None:
     assert "was acknowledged to" in text
 
 
-def test_ids_that_a_child_shares_with_its_parent_are_found(tmp_path: Path) -> None:
+def test_ids_duplicated_by_a_forked_child_are_detected(tmp_path: Path) -> None:
     code, text, _ = run(tmp_path, "--workload ids --faults fork-client --sabotage fork-keeps-chunk")
     assert code == 1, text
     assert "and again by" in text
 
 
-def test_wrong_arguments_are_refused(tmp_path: Path) -> None:
+def test_an_unknown_fault_name_is_rejected(tmp_path: Path) -> None:
     code, text, left = run(tmp_path, "--faults earthquake")
     assert (code, left) == (2, [])
     assert "unknown fault 'earthquake'" in text

@@ -1,4 +1,4 @@
-"""The checks after a run, and other parts of the nemesis that need no process."""
+"""Test the checks of the registers workload, and other parts of the fault rig that need no running cluster."""
 
 from __future__ import annotations
 
@@ -32,28 +32,26 @@ def _put(key: str, value: Any, status: Any = "ok") -> Operation:
     return Operation("a", "put", key, value, None, 1, None if status is None else 2, status)
 
 
-def _has(**maps: dict[str, Any]) -> Contents:
+def _contents(**maps: dict[str, Any]) -> Contents:
     return {**EMPTY, **maps}
 
 
 def test_a_missing_acknowledged_write_is_a_violation() -> None:
-    """The message names the member and the key. Failed and unknown writes may be missing."""
     operations = [_put("unique/k", 1), _put("unique/l", 2, None), _put("unique/m", 3, "fail")]
-    has, has_not = _has(unique={"k": 1}), _has()
-    assert judge_unique(operations, {"n1": has, "n2": has}) == []
-    (violation,) = judge_unique(operations, {"n1": has, "n2": has_not})
+    complete, empty = _contents(unique={"k": 1}), _contents()
+    assert judge_unique(operations, {"n1": complete, "n2": complete}) == []
+    (violation,) = judge_unique(operations, {"n1": complete, "n2": empty})
     assert "n2" in violation
     assert "unique/k" in violation
 
 
-def test_different_contents_of_members_are_a_violation() -> None:
-    assert judge_agreement({"n1": _has(own={"k": 1}), "n2": _has(own={"k": 1})}) == []
-    assert len(judge_agreement({"n1": _has(own={"k": 1}), "n2": _has(own={"k": 2})})) == 1
-    assert len(judge_agreement({"n1": _has(own={"k": 1}), "n2": _has()})) == 1
+def test_members_with_different_contents_are_a_violation() -> None:
+    assert judge_agreement({"n1": _contents(own={"k": 1}), "n2": _contents(own={"k": 1})}) == []
+    assert len(judge_agreement({"n1": _contents(own={"k": 1}), "n2": _contents(own={"k": 2})})) == 1
+    assert len(judge_agreement({"n1": _contents(own={"k": 1}), "n2": _contents()})) == 1
 
 
-def test_acknowledged_writes_are_executed_once() -> None:
-    """Unknown ones at most once. The cluster's count is compared with the history of the key's only writer."""
+def test_acknowledged_writes_must_run_exactly_once_and_unknown_ones_at_most_once() -> None:
     operations = [_put("own/k", "1"), _put("own/k", "2", None), _put("own/k", "3", "fail")]
     assert judge_executions(operations, {"k": 1}) == []
     assert judge_executions(operations, {"k": 2}) == []
@@ -62,8 +60,7 @@ def test_acknowledged_writes_are_executed_once() -> None:
     assert len(judge_executions([], {"nobody": 1})) == 1
 
 
-def test_lock_sections_do_not_overlap_and_tokens_rise() -> None:
-    """Over time for sections, over revisions for guarded writes."""
+def test_critical_sections_must_not_overlap_and_tokens_must_increase() -> None:
     first = {"lock": "x", "token": 1, "from_ns": 10, "to_ns": 20}
     assert judge_sections([{"lock": "x", "token": 2, "from_ns": 20, "to_ns": 30}, first]) == []
     assert judge_sections([{"lock": "y", "token": 2, "from_ns": 15, "to_ns": 30}, first]) == []
@@ -75,7 +72,7 @@ def test_lock_sections_do_not_overlap_and_tokens_rise() -> None:
 
 
 def test_a_watch_that_misses_or_repeats_a_change_is_a_violation() -> None:
-    """Another watch has seen it. A watch that began later, or was killed earlier, need not have it."""
+    """A watch is not expected to return changes from before it started or after it was killed."""
 
     def watch(name: str, since: int, *revisions: int) -> list[dict[str, Any]]:
         changes = [{"watch": name, "revision": revision, "key": f"k{revision}"} for revision in revisions]
@@ -88,7 +85,7 @@ def test_a_watch_that_misses_or_repeats_a_change_is_a_violation() -> None:
         assert violation.startswith("watch b")
 
 
-def test_an_eventual_counter_has_all_safe_adds_and_none_twice() -> None:
+def test_an_eventual_counter_must_count_every_durable_add_and_no_add_twice() -> None:
     notes = [{"visits": "a", "begun": 1}, {"visits": "a", "safe": 1}, {"visits": "a", "begun": 2}]
     assert judge_visits(notes, {"a": 1}) == judge_visits(notes, {"a": 2}) == []
     for wrong in (0, 3):
@@ -101,27 +98,25 @@ def test_the_final_reads_make_a_lost_write_visible_in_the_histories(tmp_path: Pa
     writer.ok(writer.invoke("a", "put", "registers/k", "v", 1), None, 2)
     writer.close()
     keys = ["registers/k"]
-    read_back(tmp_path / "read-back-n1.jsonl", "n1", _has(registers={"k": "v"}), keys, 10, 11)
+    read_back(tmp_path / "read-back-n1.jsonl", "n1", _contents(registers={"k": "v"}), keys, 10, 11)
     assert len(load(*tmp_path.glob("*.jsonl"))) == 2
-    assert judge(tmp_path, {"n1": _has()}, {}, {}).violations == []
-    read_back(tmp_path / "read-back-n2.jsonl", "n2", _has(), keys, 10, 11)
-    (violation,) = judge(tmp_path, {"n1": _has()}, {}, {}).violations
+    assert judge(tmp_path, {"n1": _contents()}, {}, {}).violations == []
+    read_back(tmp_path / "read-back-n2.jsonl", "n2", _contents(), keys, 10, 11)
+    (violation,) = judge(tmp_path, {"n1": _contents()}, {}, {}).violations
     assert "registers/k" in violation
     assert "illegal" in violation
 
 
 @pytest.mark.parametrize("count", [3, 5, 7])
-def test_in_a_ring_each_member_hears_a_different_majority(count: int) -> None:
-    """It counts itself, too."""
+def test_in_a_ring_each_member_receives_from_a_different_majority(count: int) -> None:
     names = [f"n{number}" for number in range(count)]
     cut = ring(names)
-    heard = {name: {other for other in names if other == name or (other, name) not in cut} for name in names}
-    assert {len(some) for some in heard.values()} == {count // 2 + 1}
-    assert len({frozenset(some) for some in heard.values()}) == count
+    senders = {name: {other for other in names if other == name or (other, name) not in cut} for name in names}
+    assert {len(some) for some in senders.values()} == {count // 2 + 1}
+    assert len({frozenset(some) for some in senders.values()}) == count
 
 
-def test_only_resources_of_dead_runs_are_removed(tmp_path: Path) -> None:
-    """The directory of a living run stays, and so does evidence."""
+def test_cleanup_removes_dead_runs_but_keeps_live_runs_and_evidence(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as dead:
         pass
     left = tmp_path / f"coordlib-nemesis-{dead.pid}-1"

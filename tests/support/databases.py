@@ -25,9 +25,7 @@ from tests.support.programs import pause, until
 T = TypeVar("T")
 R = TypeVar("R", PostgreSQL, MariaDB)
 S = TypeVar("S", bound=Resource)
-ServerT = TypeVar("ServerT", bound=DatabaseServer)
 
-IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
 CLUSTER = cluster_tag(b"shop")
 INSERT = "INSERT INTO item VALUES (%s)"
 

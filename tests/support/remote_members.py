@@ -25,7 +25,7 @@ from coordlib.errors import CoordError
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
 from examples.demo.hosts import kill_member
-from tests.faults.rig.network import Link, Seen, links_between
+from tests.faults.rig.network import AffectedTraffic, Link, links_between
 from tests.faults.rig.proxy import ProxyNetwork
 from tests.support.programs import ROOT
 
@@ -168,7 +168,7 @@ class Links:
         """Return the number of bytes from `source` to `target` that the current cut has blocked."""
         return self._network.kept_bytes(source, target)
 
-    def heal(self) -> Seen:
+    def heal(self) -> AffectedTraffic:
         """Restore all links, reset the connections that lost data, and return the amount of data blocked."""
         return self._do(self._network.heal())
 

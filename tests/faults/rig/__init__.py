@@ -1,22 +1,25 @@
-"""Real faults on real processes: `python -m tests.faults.rig`, `make nemesis`.
+"""
+The fault rig, which injects real faults into real processes. Run it with `make nemesis`.
 
-Applications, the members that they start, and clients work over real sockets and files. Meanwhile this package kills
-and pauses them, cuts their network, fills their disks and cuts the power. Each process writes a history of its
-operations. At the end of a run the histories and the contents of all members are checked. See
+Applications, the members that they start, and clients run a workload over real sockets and files, while the rig kills
+and pauses them, partitions their network, fills their disks and cuts their power. Each process records a history of its
+operations. At the end of a run, the rig checks these histories and the contents of every member. See
 docs/internals/contributing.md.
 
-    application.py   the program of each process: it works, writes its history, and takes requests on standard input
-    workloads/       the kinds of work, each with its check
-    processes.py     one such process, or that of a member, seen from outside
+    __main__.py      the command line
+    run.py           the phases of a run
+    faults.py        the faults, each of which is applied, healed and checked for an effect
+    workloads/       the workloads and their checks
+    application.py   the program that runs a workload and answers the rig's requests
+    processes.py     the rig's view of one application or member process
     fleet.py         all processes of a run
-    network.py       the faults of a network; netns.py and proxy.py implement them
-    http_proxy.py    the faults of HTTP requests
-    disks.py         directories, or small filesystems that can be full and lose power
-    shim.py, shim.c  a library in front of libc: fsync that fails or is slow, a wall clock that jumps
-    faults.py        all faults: apply them, heal them, and observe their effect
-    run.py           one run; __main__.py: the command
-    workspace.py     resources of a run on this machine, and their removal
+    network.py       the interface for network faults, implemented by netns.py and proxy.py
+    http_proxy.py    lost, duplicated and delayed HTTP requests
+    disks.py         plain directories, and small filesystems that can fill up or lose power
+    shim.py, shim.c  an LD_PRELOAD library that breaks or slows fsync, and shifts the wall clock
+    capabilities.py  detection of the faults that this machine supports
+    workspace.py     the system resources of a run, and their cleanup
 
-What must not live here: parts of the simulator. Only these tests cannot be repeated from a seed, as the machine takes
-part.
+The rig is independent of the simulator. Its seed chooses the faults, but cannot reproduce a run exactly, because the
+timing depends on the machine.
 """

@@ -1,7 +1,11 @@
-"""Apply real faults to real processes, and check that coordlib keeps its guarantees.
+"""
+Inject real faults into real processes, and check that coordlib keeps its guarantees.
 
-Exit codes: 0 no violation; 1 violations, with the path of the evidence in the output; 2 not run: wrong arguments, or
-with --require all a missing capability of the machine; 130 interrupted.
+Exit codes:
+    0    No violation was found.
+    1    Violations were found. The output gives the path of the evidence.
+    2    The rig could not run, because of invalid arguments or a problem with this machine.
+    130  The run was interrupted.
 """
 
 from __future__ import annotations
@@ -26,17 +30,17 @@ from tests.faults.rig.workspace import CommandError, Workspace, command, use_own
 
 __all__ = ["main"]
 
-EXIT_BROKEN = 1
+EXIT_VIOLATIONS = 1
 EXIT_NOT_RUN = 2
 EXIT_INTERRUPTED = 130
 VIOLATIONS_SHOWN = 20
 
 
-class _NotRun(Exception):
-    """Wrong arguments, or a missing capability."""
+class _CannotRun(Exception):
+    """The rig cannot run, because the arguments are invalid or the machine lacks a capability."""
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
@@ -49,58 +53,58 @@ def _parser() -> argparse.ArgumentParser:
         epilog="faults:\n" + "\n".join(f"  {one.name:<17} {one.description}" for one in FAULTS.values()),
     )
     parser.add_argument("--workload", choices=("registers", "bank", "shop", "ids", "aggregates"), default="registers")
-    parser.add_argument("--minutes", type=float, default=1.0, help="duration of the faults in each run")
+    parser.add_argument("--minutes", type=float, default=1.0, help="how long to inject faults in each run")
     parser.add_argument("--members", type=int, default=3, choices=(3, 5))
     parser.add_argument("--clients", type=int, default=2, choices=range(1, 9))
     parser.add_argument("--shards", type=int, default=1, choices=range(1, 9))
-    parser.add_argument("--faults", default="", help="separated by commas; default: all that this machine supports")
-    parser.add_argument("--seed", type=int, default=0, help="for the choice of faults; 0: a random one")
+    parser.add_argument("--faults", default="", help="comma-separated fault names (default: all supported here)")
+    parser.add_argument("--seed", type=int, default=0, help="seed for choosing faults (default: random)")
     parser.add_argument("--runs", type=int, default=1, help="number of runs, with consecutive seeds")
     parser.add_argument("--network", choices=("auto", "netns", "proxy"), default="auto")
     parser.add_argument("--log", choices=("etcd",), help="keep the log in three etcd servers")
-    parser.add_argument("--from", dest="commit", help="start with the library of this commit, for the fault `upgrade`")
+    parser.add_argument("--from", dest="commit", help="the commit that the `upgrade` fault upgrades from")
     parser.add_argument("--require", choices=("all",), help="fail if this machine lacks a capability")
-    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="a directory on a disk, not in memory")
+    parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="working directory; must be on a real disk")
     parser.add_argument("--sabotage", default="", help=argparse.SUPPRESS)
     return parser
 
 
-def _chosen(text: str, known: Sequence[str], kind: str) -> list[str]:
+def _parse_names(text: str, known: Sequence[str], kind: str) -> list[str]:
     names = [name for name in text.split(",") if name]
     for name in names:
         if name not in known:
-            raise _NotRun(f"unknown {kind} {name!r}; choose from {', '.join(known)}")
+            raise _CannotRun(f"unknown {kind} {name!r}; choose from {', '.join(known)}")
     return names
 
 
 async def _check_out(commit: str, directory: Path) -> Path:
-    """Put the library as of a commit into a new directory, and return that."""
+    """Extract the library as of `commit` into a new directory, and return the directory's absolute path."""
     archive = str(directory.absolute().with_suffix(".tar"))
     try:
         await command("git", "-C", str(CURRENT_BUILD), "archive", "-o", archive, commit, "coordlib", "transports")
     except CommandError as error:
-        raise _NotRun(f"--from {commit}: {error}") from error
+        raise _CannotRun(f"--from {commit}: {error}") from error
     directory.mkdir()
     await command("tar", "-xf", archive, "-C", str(directory))
     return directory.resolve()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command. Returns the exit code."""
+    """Run the command and return its exit code."""
     options = _parser().parse_args(arguments)
     use_own_mounts()
     try:
         # Closing the workspace removes everything that an interrupted run has left.
         with Workspace(options.dir) as workspace:
             return asyncio.run(_main(options, workspace))
-    except (_NotRun, ServerMissing) as error:
-        _say(f"nemesis: {error}")
+    except (_CannotRun, ServerMissing) as error:
+        _print(f"nemesis: {error}")
         return EXIT_NOT_RUN
     except (CommandError, DiskError, OSError) as error:
-        _say(f"nemesis: this machine failed, not coordlib: {error}")
+        _print(f"nemesis: a problem with this machine, not with coordlib: {error}")
         return EXIT_NOT_RUN
     except asyncio.CancelledError:
-        _say("nemesis: interrupted")
+        _print("nemesis: interrupted")
         return EXIT_INTERRUPTED
 
 
@@ -111,43 +115,45 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
         asyncio.get_running_loop().add_signal_handler(stopping, task.cancel)
     variants = [options.workload != "registers", bool(options.log), options.shards > 1]
     if sum(variants) > 1 and (options.workload != "aggregates" or options.shards > 1):
-        raise _NotRun("choose only one of --workload, --log and --shards; only aggregates can be combined with --log")
+        raise _CannotRun(
+            "choose only one of --workload, --log and --shards; only aggregates can be combined with --log"
+        )
     known = faults_of(options.workload, has_etcd=bool(options.log), has_shards=options.shards > 1)
     first_build = CURRENT_BUILD
     if options.commit is not None:
         if options.workload == "shop":
-            raise _NotRun("--from cannot upgrade the services of the shop: choose another workload")
+            raise _CannotRun("--from cannot upgrade the services of the shop: choose another workload")
         first_build = await _check_out(options.commit, workspace.directory / "earlier")
         known.append("upgrade")
-    asked = _chosen(options.faults, known, "fault")
-    sabotage = _chosen(options.sabotage, SABOTAGES, "sabotage")
+    asked = _parse_names(options.faults, known, "fault")
+    sabotage = _parse_names(options.sabotage, SABOTAGES, "sabotage")
     network = "proxy" if any(variants) else options.network
     is_required = options.require == "all" or os.environ.get("REQUIRE_FAULTS") == "1"
     wanted = [
-        what
-        for what in capabilities.ALL
+        name
+        for name in capabilities.ALL
         if is_required
-        or (what == capabilities.NAMESPACES and network != "proxy")
-        or (what == capabilities.SHIM and NO_FSYNC in sabotage)
-        or what in {FAULTS[name].needs for name in asked or known}
+        or (name == capabilities.NAMESPACES and network != "proxy")
+        or (name == capabilities.SHIM and NO_FSYNC in sabotage)
+        or name in {FAULTS[fault].needs for fault in asked or known}
     ]
-    missing = {what: why for what, why in (await capabilities.find(workspace, wanted)).items() if why}
+    missing = {name: reason for name, reason in (await capabilities.find(workspace, wanted)).items() if reason}
     if network == "auto":
         network = "proxy" if capabilities.NAMESPACES in missing else "netns"
-    for what, why in missing.items():
-        _say(f"not available on this machine: {what}: {why}")
+    for name, reason in missing.items():
+        _print(f"not available on this machine: {name}: {reason}")
     if is_required and missing:
-        raise _NotRun("--require all needs every capability")
+        raise _CannotRun("--require all needs every capability")
     if network == "netns" and capabilities.NAMESPACES in missing:
-        raise _NotRun(f"--network netns: {missing[capabilities.NAMESPACES]}")
+        raise _CannotRun(f"--network netns: {missing[capabilities.NAMESPACES]}")
     possible = [name for name in known if FAULTS[name].needs not in missing]
     for name in asked or known:
         if name not in possible:
-            _say(f"fault {name} is skipped: it needs {FAULTS[name].needs}")
+            _print(f"fault {name} is skipped: it needs {FAULTS[name].needs}")
     if asked and not set(asked) & set(possible):
-        raise _NotRun("no fault is left")
+        raise _CannotRun("this machine supports none of the requested faults")
     seed = options.seed or random.SystemRandom().randrange(1, 1 << 31)
-    broken = 0
+    failed_runs = 0
     for number in range(options.runs):
         settings = Settings(
             workload=options.workload,
@@ -167,32 +173,32 @@ async def _main(options: argparse.Namespace, workspace: Workspace) -> int:
         _report(settings, outcome)
         run_directory = workspace.directory / f"run-{settings.seed}"
         if outcome.violations:
-            broken += 1
-            _say(f"evidence: {_keep(run_directory, options.dir)}")
+            failed_runs += 1
+            _print(f"evidence: {_save_evidence(run_directory, options.dir)}")
         shutil.rmtree(run_directory, ignore_errors=True)
     if options.runs > 1:
-        _say(f"{options.runs} runs, {broken} with violations")
-    return EXIT_BROKEN if broken else 0
+        _print(f"{options.runs} runs, {failed_runs} with violations")
+    return EXIT_VIOLATIONS if failed_runs else 0
 
 
 def _report(settings: Settings, outcome: Outcome) -> None:
-    _say(
+    _print(
         f"seed {settings.seed}, {settings.members} members, {settings.clients} clients, network {settings.network}: "
         f"{outcome.seconds:.0f} s, {outcome.leaders} leaders, {sum(map(len, outcome.effects.values()))} faults"
     )
     for line in outcome.lines():
-        _say(f"  {line}")
-    _say("  " + ", ".join(f"{count} {what}" for what, count in outcome.counts.items()))
-    _say(
+        _print(f"  {line}")
+    _print("  " + ", ".join(f"{count} {name}" for name, count in outcome.counts.items()))
+    _print(
         "  errors raised to applications: "
         + (", ".join(f"{n} {kind}" for kind, n in sorted(outcome.errors.items())) or "none")
     )
     for violation in outcome.violations[:VIOLATIONS_SHOWN]:
-        _say(f"VIOLATION: {violation}")
-    _say(f"  {len(outcome.violations)} violations")
+        _print(f"VIOLATION: {violation}")
+    _print(f"  {len(outcome.violations)} violations")
 
 
-def _keep(directory: Path, parent: Path) -> Path:
+def _save_evidence(directory: Path, parent: Path) -> Path:
     """Copy the evidence of a run to a directory that later runs do not remove."""
     for number in range(1, 10_000):
         target = parent / f"coordlib-nemesis-evidence-{number}"

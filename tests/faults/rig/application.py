@@ -1,8 +1,9 @@
-"""The program of each process in a run: an application that starts a member, or a client.
+"""
+The program that the rig runs on each host. It either starts a member or connects as a client.
 
-It reads JSON lines from standard input: first its settings, then requests {"id", "do", ...}. It writes one line to
-standard output for each reply. It ends at the end of its input, and is killed when its parent dies. If the handle has
-stopped for good, the process ends with exit code 3, and logs the error. No fault may cause that.
+The program reads JSON lines from standard input: first its settings, then requests of the form {"id", "do", ...}. It
+writes each reply as a line to standard output. It exits when its input is closed, and is killed if its parent dies. If
+the cluster object raises a `FatalError`, which no fault should cause, the program logs it and exits with code 3.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ log = logging.getLogger("nemesis.application")
 
 
 class _GapMeter:
-    """Measures how long this process did not run. A thread wakes up every 10 ms and notes the longest gap."""
+    """Measures pauses of this process, using a thread that wakes every 10 ms and records the longest gap."""
 
     def __init__(self) -> None:
         self._gap_seconds = 0.0
@@ -58,10 +59,12 @@ class _GapMeter:
 
 
 class _Application:
-    def __init__(self, given: dict[str, Any]) -> None:
-        self._given = given
-        make = coordlib.connect if given["kind"] == "client" else coordlib.Cluster
-        self._cluster = make(*given["positional"], **given["arguments"])
+    """Answers the rig's requests. The "do" field of a request names a method of this class."""
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        self._settings = settings
+        make = coordlib.connect if settings["kind"] == "client" else coordlib.Cluster
+        self._cluster = make(*settings["positional"], **settings["arguments"])
         self._gaps = _GapMeter()
         self._work: Work | None = None
 
@@ -70,14 +73,14 @@ class _Application:
         return {}
 
     def load(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Start the work."""
-        kind: type[Work] = import_module(f"tests.faults.rig.workloads.{self._given['workload']}").Work
-        self._work = kind(self._cluster, self._given, _end_fatally)
+        """Start the workload."""
+        kind: type[Work] = import_module(f"tests.faults.rig.workloads.{self._settings['workload']}").Work
+        self._work = kind(self._cluster, self._settings, _exit_on_fatal_error)
         self._work.start()
         return {}
 
     def unload(self, _: dict[str, Any]) -> dict[str, Any]:
-        """End the work."""
+        """Stop the workload, and return the names of any stuck threads and the error counts."""
         work = self._work
         if work is None:
             return {"stuck": [], "errors": {}}
@@ -90,11 +93,11 @@ class _Application:
         return self._cluster.stats()
 
     def measure(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the longest time that this process did not run, and its wall clock."""
+        """Return this process's longest pause since the previous call, and its wall-clock time."""
         return {"gap_seconds": self._gaps.take(), "wall_seconds": time()}
 
     def contents(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Write all maps to a file, as the member of this host has applied them."""
+        """Write the contents of all maps to a file, using sequential reads so that the local member can answer."""
         found = {}
         for name in MAPS:
             found[name] = self._cluster.map(name, consistency="sequential").snapshot()
@@ -115,7 +118,7 @@ class _Application:
         return self._work.counts()
 
     def versions(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return how often each key of `own` was written, by the cluster's count."""
+        """Return the version of each key in the `own` map, which is the number of times that it was written."""
         own = self._cluster.map(OWN)
         versions = {}
         for key in own:
@@ -124,20 +127,21 @@ class _Application:
         return {"versions": versions}
 
     def visits(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the counts of `visits`, as this process knows them."""
+        """Return this process's view of the eventual counters in `visits`."""
         return {"visits": self._cluster.map(VISITS, consistency="eventual", resolve="counter").snapshot()}
 
     def operate(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Write, transfer the leadership, and take a backup."""
+        """Write a key, transfer leadership, and take a backup."""
         written = self._cluster.map("filler").put("before the backup", True)
         leader = ""
-        with suppress(coordlib.ConditionFailed):  # the others are cut off, or still unfit after slow disks
+        # The other members may be unreachable, or still unfit to lead after a slow-disk fault.
+        with suppress(coordlib.ConditionFailed):
             leader = self._cluster.transfer_leadership()
         self._cluster.backup(request["path"])
         return {"written": written, "leader": leader}
 
     def members(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Call a method of `cluster.members`. Return the states of the members, or None if a fault came in between."""
+        """Call a membership method, and return the members' states, or None if a fault made the call fail."""
         members = self._cluster.members
         with suppress(DefiniteError, IndeterminateError):
             getattr(members, request["method"])(**request["arguments"])
@@ -145,14 +149,14 @@ class _Application:
         return {"states": None}
 
     def write(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Write so many bytes. Return whether that was acknowledged."""
+        """Write a value of the requested size, and report whether the write was acknowledged."""
         with suppress(DefiniteError, IndeterminateError):
             self._cluster.map("filler")["value"] = "x" * request["size_bytes"]
             return {"is_written": True}
         return {"is_written": False}
 
     def _answer(self, request: dict[str, Any]) -> Any:
-        """The final reads wait for the end of an election. The rig limits their time."""
+        """Dispatch a request. Retry the end-of-run reads until there is a quorum; the rig enforces the timeout."""
         while request["do"] in ("contents", "items", "versions"):
             with suppress(coordlib.NoQuorum):
                 return getattr(self, request["do"])(request)
@@ -165,7 +169,7 @@ class _Application:
             try:
                 answer = {"answer": self._answer(request)}
             except FatalError as error:
-                _end_fatally(error)
+                _exit_on_fatal_error(error)
             except CoordError as error:
                 answer = {"error": f"{type(error).__name__}: {error}"}
             sys.stdout.write(json.dumps({"id": request["id"], **answer}) + "\n")
@@ -180,7 +184,7 @@ class _Application:
             self._work.stop()
 
 
-def _end_fatally(error: FatalError) -> None:
+def _exit_on_fatal_error(error: FatalError) -> None:
     cause = f" ({error.__cause__})" if error.__cause__ is not None else ""
     log.critical("FATAL %s: %s%s", type(error).__name__, error, cause)
     logging.shutdown()

@@ -1,4 +1,4 @@
-"""Find out what this machine supports, by trying it."""
+"""Detect which fault injection mechanisms work on this machine by trying each of them."""
 
 from __future__ import annotations
 
@@ -19,38 +19,38 @@ __all__ = ["ALL", "DISKS", "NAMESPACES", "SHIM", "find"]
 
 NAMESPACES: Final = "network namespaces"
 DISKS: Final = "loop-mounted filesystems"
-SHIM: Final = "a library in front of libc"
+SHIM: Final = "an LD_PRELOAD library"
 ALL: Final = (NAMESPACES, DISKS, SHIM)
 
 
 async def find(workspace: Workspace, wanted: Iterable[str]) -> dict[str, str]:
-    """Return for each wanted capability why it is missing, or ""."""
+    """Map each wanted capability to the reason why it is unavailable, or to "" if it is available."""
     found = {}
-    for what in wanted:
-        if what == NAMESPACES:
-            found[what] = await _namespaces(workspace)
-        elif what == DISKS:
-            found[what] = await _disks(workspace)
+    for capability in wanted:
+        if capability == NAMESPACES:
+            found[capability] = await _check_namespaces(workspace)
+        elif capability == DISKS:
+            found[capability] = await _check_disks(workspace)
         else:
-            found[what] = _shim(workspace)
+            found[capability] = _check_shim(workspace)
     return found
 
 
-def _tools(*names: str) -> str:
+def _check_tools(*names: str) -> str:
     if os.geteuid() != 0:
         return "needs root"
     missing = [name for name in names if shutil.which(name) is None]
     return f"not installed: {', '.join(missing)}" if missing else ""
 
 
-async def _namespaces(workspace: Workspace) -> str:
-    if missing := _tools("ip", "tc", "nft", "nsenter"):
+async def _check_namespaces(workspace: Workspace) -> str:
+    if missing := _check_tools("ip", "tc", "nft", "nsenter"):
         return missing
     network = NamespaceNetwork(f"{workspace.tag}-try", ["a"], ["b"])
     try:
         await network.open()
         await network.cut(links_between("a", "b"))
-        await command(*network.prefix("b"), *_KNOCK, is_checked=False)
+        await command(*network.prefix("b"), *_SEND_PACKET, is_checked=False)
         seen = await network.heal()
         await network.hold("a")
         await network.heal()
@@ -61,15 +61,15 @@ async def _namespaces(workspace: Workspace) -> str:
     return "" if seen.number else "nft accepts the rules, but drops no packets"
 
 
-_KNOCK: Final = (
+_SEND_PACKET: Final = (
     sys.executable,
     "-c",
     "import socket; socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(b'knock', ('10.77.0.1', 7400))",
 )
 
 
-async def _disks(workspace: Workspace) -> str:
-    if missing := _tools("mkfs.ext4", "losetup", "mount", "umount"):
+async def _check_disks(workspace: Workspace) -> str:
+    if missing := _check_tools("mkfs.ext4", "losetup", "mount", "umount"):
         return missing
     disk = LoopDisk(workspace.directory / "try")
     try:
@@ -83,7 +83,7 @@ async def _disks(workspace: Workspace) -> str:
     return "" if is_lost else "a filesystem that was shut down keeps data that was never fsynced"
 
 
-def _shim(workspace: Workspace) -> str:
+def _check_shim(workspace: Workspace) -> str:
     directory: Path = workspace.directory
     try:
         build(directory)

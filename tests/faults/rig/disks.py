@@ -1,9 +1,11 @@
-"""The place of a member's data directory: a plain directory, or a small filesystem with faults.
+"""
+Storage for a member's data: either a plain directory, or a small filesystem that supports faults.
 
-The filesystem is ext4 in a file, on a loop device. A large file beside the data fills it. An ioctl cuts its power: it
-shuts the filesystem down without flushing its log, so data that was not fsynced is lost. Needs root.
+The filesystem is an ext4 image on a loop device, which requires root. A full disk is simulated by writing a large file
+next to the data. A power cut is simulated by an ioctl that shuts the filesystem down without flushing its journal, so
+that data that was not fsynced is lost.
 
-Source: FS_IOC_SHUTDOWN with FSOP_GOING_FLAGS_NOLOGFLUSH, as xfstests' `godown`.
+Source: FS_IOC_SHUTDOWN with FSOP_GOING_FLAGS_NOLOGFLUSH, as used by xfstests' `godown`.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ _BUSY_SECONDS_MAX: Final = 10.0
 
 
 class DiskError(Exception):
-    """A disk does not behave as needed for its fault."""
+    """A disk did not behave as the fault requires."""
 
 
 async def _until(condition: Callable[[], Awaitable[bool]], problem: str) -> None:
@@ -45,7 +47,7 @@ async def _until(condition: Callable[[], Awaitable[bool]], problem: str) -> None
 
 
 async def _is_free(device: str) -> bool:
-    """Whether no mounted filesystem uses the device."""
+    """Return True if no mounted filesystem is using `device`."""
     try:
         os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
     except OSError as error:
@@ -56,7 +58,7 @@ async def _is_free(device: str) -> bool:
 
 
 class PlainDisk:
-    """A directory."""
+    """An ordinary directory, used when no disk faults are needed."""
 
     def __init__(self, directory: Path) -> None:
         self.data_dir = directory / "data"
@@ -69,7 +71,7 @@ class PlainDisk:
 
 
 class LoopDisk:
-    """A small filesystem. The workspace unmounts it at the end, if nothing else has."""
+    """A small filesystem on a loop device. If it is never closed, the workspace's cleanup unmounts it."""
 
     def __init__(self, directory: Path, size_bytes: int = SIZE_BYTES) -> None:
         self._size_bytes = size_bytes
@@ -80,13 +82,15 @@ class LoopDisk:
 
     async def open(self) -> None:
         """
+        Create and mount the filesystem.
+
         Raises:
-            CommandError: It cannot be created or mounted.
+            CommandError: The filesystem cannot be created or mounted.
         """
         self._mounted.mkdir(parents=True)
         with open(self._image, "wb") as image:
             image.truncate(self._size_bytes)
-        # No reserved blocks: root could still write to them when the filesystem is full.
+        # Reserve no blocks for root, which could otherwise keep writing to a full filesystem.
         await command("mkfs.ext4", "-q", "-F", "-m", "0", str(self._image))
         self._device = (await command("losetup", "--find", "--show", str(self._image))).strip()
         await self._mount()
@@ -96,23 +100,23 @@ class LoopDisk:
         await command("mount", "-o", "commit=600", self._device, str(self._mounted))
 
     async def _unmount(self) -> None:
-        # A killed process may still close its files after its parent has noticed its end.
-        await _until(self._is_unmounted, f"{self._mounted} stays busy")
-        # A copied mount namespace may keep the filesystem alive in its old state: shut down.
-        await _until(lambda: _is_free(self._device), f"{self._device} stays in use")
+        # A killed process may still be closing its files after its parent has seen it exit.
+        await _until(self._is_unmounted, f"{self._mounted} is still busy")
+        # A copy of the mount namespace may keep the old, shut-down filesystem alive.
+        await _until(lambda: _is_free(self._device), f"{self._device} is still in use")
 
     async def _is_unmounted(self) -> bool:
         await command("umount", str(self._mounted), is_checked=False)
         return not os.path.ismount(self._mounted)
 
     async def close(self) -> None:
-        """Unmount it. No process may use it any more."""
+        """Unmount the filesystem, which must no longer be in use."""
         if self._device:
             await command("umount", str(self._mounted), is_checked=False)
             await command("losetup", "--detach", self._device, is_checked=False)
 
     def fill(self) -> int:
-        """Fill all free blocks. Returns the number of bytes."""
+        """Fill all free blocks, and return the number of bytes written."""
         taken = 0
         fd = os.open(self._mounted / _FILLER, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
@@ -134,7 +138,7 @@ class LoopDisk:
         (self._mounted / _FILLER).unlink(missing_ok=True)
 
     def shut_down(self) -> int:
-        """Like `cut_power`, but without a probe. Returns the monotonic time just before, in ns."""
+        """Shut the filesystem down without flushing it. Return the monotonic time just beforehand, in ns."""
         fd = os.open(self._mounted, os.O_RDONLY | os.O_DIRECTORY)
         try:
             before_ns = monotonic_ns()
@@ -145,12 +149,12 @@ class LoopDisk:
 
     def cut_power(self) -> None:
         """
-        Let no more data reach the disk, not even unsynced data that was written before.
+        Simulate a power cut: discard all unsynced data, and reject further writes.
 
         Raises:
-            DiskError: The filesystem still works.
+            DiskError: The filesystem still accepts writes.
         """
-        # Write the probe last, so that nothing causes it to be written to the disk.
+        # `restore_power` checks that this file is lost. Write it at the last moment, so that nothing flushes it.
         (self._mounted / _PROBE).write_bytes(_PROBE_TEXT)
         self.shut_down()
         try:
@@ -159,16 +163,15 @@ class LoopDisk:
             if error.errno == errno.EIO:
                 return
             raise
-        raise DiskError(f"{self._mounted} was shut down and still takes writes")
+        raise DiskError(f"{self._mounted} was shut down but still accepts writes")
 
     async def restore_power(self) -> bool:
         """
-        Mount the filesystem again. No process may use it any more. Return whether unsynced data was lost, as it must
-        be.
+        Remount the filesystem, which must not be in use. Return True if the unsynced probe file was lost.
 
         Raises:
-            CommandError: It cannot be mounted.
-            DiskError: It cannot be unmounted.
+            CommandError: The filesystem cannot be mounted.
+            DiskError: The filesystem cannot be unmounted.
         """
         await self._unmount()
         await self._mount()

@@ -1,9 +1,11 @@
-"""All faults. Each is applied, healed, and observed, to prove that it had an effect.
+"""
+The faults that the rig injects. Each function applies a fault, heals it, and reports whether it had an effect.
 
-A fault of a host hits its application and its member together. Others hit only one of the two.
+A host consists of an application and the member that it starts. Some faults hit both, and others only one of them.
 
-Faults of processes and disks are applied one after another. So are faults of the network, at the same time. So a member
-may be killed while others are cut off, but no process has two faults of the first kind at once.
+There are two groups: node faults (processes and disks) and network faults. Within a group, faults are applied one at a
+time, but the groups run concurrently. A member may therefore be killed during a partition, but no process suffers two
+node faults at once.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ NODES: Final = "nodes"
 NETWORK: Final = "network"
 
 PAUSE_SECONDS: Final = (0.1, 8.0)
-BEYOND_LEASE_SECONDS: Final = 6.0  # of etcd, which adds time after its own elections
-BEYOND_WINDOW_SECONDS: Final = 3.0  # of the ids
+BEYOND_LEASE_SECONDS: Final = 6.0  # longer than an etcd lease, which etcd extends after its own elections
+BEYOND_WINDOW_SECONDS: Final = 3.0  # longer than an id generator's window
 CUT_SECONDS: Final = (0.6, 3.0)
 DATABASE_CUT_SECONDS: Final = (0.6, 6.0)
 RESET_SECONDS: Final = (0.3, 0.6)
@@ -49,21 +51,21 @@ HOLD_SECONDS: Final = (0.3, 2.0)
 SLOW_SECONDS: Final = (1.0, 2.5)
 SLOW_BITS_PER_SECOND: Final = (50_000, 150_000, 300_000)
 SLOW_SYNC_SECONDS: Final = (0.05, 0.4)
-CHANGE_SECONDS: Final = 0.1  # about the time of all steps of a change of members
+CHANGE_SECONDS: Final = 0.1  # roughly the duration of a membership change
 JUMP_SECONDS: Final = 3600
 JUMP_ERROR_SECONDS: Final = 5.0
 END_SECONDS_MAX: Final = 30.0
 DOWN_SECONDS: Final = (0.0, 0.1, 0.5, 1.0)
 FILLER_SIZE_BYTES: Final = 500_000
-MIXED_SECONDS: Final = 3.0  # of work after each step of an upgrade
+MIXED_SECONDS: Final = 3.0  # how long the workload runs after each step of an upgrade
 WORKERS: Final = 2
 RELOAD_SECONDS_MAX: Final = 180.0
-SERVICE_QUIET_SECONDS: Final = 2.0  # so that most orders succeed
+SERVICE_QUIET_SECONDS: Final = 2.0  # a break after each service fault, so that most orders succeed
 
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The observed effect of one fault. `counts` are added up for all faults of a kind."""
+    """The observed effect of one fault. The report sums `counts` over all faults of the same kind."""
 
     is_observed: bool
     counts: dict[str, int] = field(default_factory=dict)
@@ -72,9 +74,9 @@ class Effect:
 
 class Nemesis:
     """
-    The fleet and the random generator for the faults.
+    The context passed to each fault: the fleet, a random generator, and helpers for choosing victims.
 
-    With `is_idle`, network faults do nothing, to test the report.
+    If `is_idle` is set, cuts and resets do nothing. This tests that the rig reports faults that have no effect.
     """
 
     def __init__(self, fleet: Fleet, rng: random.Random, *, is_idle: bool = False) -> None:
@@ -83,28 +85,29 @@ class Nemesis:
         self.is_idle = is_idle
 
     async def member(self, shard: int = 0) -> str:
-        """Return a random member. In half of the cases it is the leader."""
+        """Return the leader half of the time, and a random member otherwise."""
         if self.rng.random() < 0.5:
             return await self.fleet.leader(shard=shard)
         return self.rng.choice(self.fleet.members)
 
     async def member_process(self) -> tuple[str, MemberProcess]:
-        """Return such a member and its process; with shards, that of a random one."""
+        """Choose a random shard and one of its members, and return that member's name and process."""
         shard = self.rng.randrange(self.fleet.shards) if self.fleet.shards > 1 else 0
         name = await self.member(shard)
         return name, self.fleet.shard_processes[name][shard]
 
     def some(self, names: Iterable[str], most: int) -> list[str]:
+        """Return a random sample of between one and `most` names."""
         names = list(names)
         return self.rng.sample(names, self.rng.randint(1, min(most, len(names))))
 
     async def cut(self, links: set[Link]) -> Effect:
-        """Cut these links for a while."""
+        """Cut `links`, and restore them after a random delay."""
         return await self.network(lambda: self.fleet.network.cut(set() if self.is_idle else links), CUT_SECONDS)
 
     async def network(self, begin: Callable[[], Awaitable[None]], seconds: tuple[float, float]) -> Effect:
-        """Begin a fault of the network, and heal it after a while."""
-        async with self.fleet.network_turn:
+        """Start a network fault by calling `begin`, and heal it after a random delay in the range `seconds`."""
+        async with self.fleet.network_lock:
             leaders = self.fleet.leaders_seen
             await begin()
             try:
@@ -153,10 +156,10 @@ async def _kill_all(nemesis: Nemesis) -> Effect:
 
 async def _kill_member(nemesis: Nemesis) -> Effect:
     fleet, (name, member) = nemesis.fleet, await nemesis.member_process()
-    fleet.expect_end(member)
+    fleet.expect_exit(member)
     await member.kill()
     began = monotonic()
-    is_reported = await _stops(fleet, name, "process was killed", member)
+    is_reported = await _await_stop(fleet, name, "process was killed", member)
     await fleet.await_member(name)
     return Effect(is_reported, {"members killed": 1}, f"{name} back in {monotonic() - began:.1f} s")
 
@@ -164,13 +167,13 @@ async def _kill_member(nemesis: Nemesis) -> Effect:
 async def _kill_application(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
     member, began = fleet.member_processes[name], monotonic()
-    fleet.expect_end(*fleet.host(name))  # on a busy machine, the next application may come too late
+    fleet.expect_exit(*fleet.host(name))  # on a busy machine, the member may exit before the application is back
     code = await fleet.processes[name].kill()
     await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
     await fleet.restart(name)
     if member.has_ended and monotonic() - began < LINGER_MS / 1000:
         fleet.violations.append(f"the member of {name} did not wait for its next application")
-    counts = {"applications killed": 1, "members that went on": int(not member.has_ended)}
+    counts = {"applications killed": 1, "members that kept running": int(not member.has_ended)}
     return Effect(code == -signal.SIGKILL, counts)
 
 
@@ -190,7 +193,7 @@ async def _pause_application(nemesis: Nemesis) -> Effect:
 
 
 async def _pause_for(fleet: Fleet, name: str, processes: list[Process | MemberProcess], seconds: float) -> Effect:
-    """Pause processes of a host. Its application is among them, and measures the pause."""
+    """Pause some of a host's processes. They must include the application, which measures the pause."""
     await fleet.processes[name].do("measure")
     for process in processes:
         process.signal(signal.SIGSTOP)
@@ -201,8 +204,8 @@ async def _pause_for(fleet: Fleet, name: str, processes: list[Process | MemberPr
         for process in processes:
             process.signal(signal.SIGCONT)
     gap = (await fleet.processes[name].do("measure"))["gap_seconds"]
-    is_felt = is_stopped and gap >= 0.8 * seconds
-    return Effect(is_felt, {"ms of pause": round(gap * 1000)}, f"{name} paused for {gap:.1f} s")
+    is_observed = is_stopped and gap >= 0.8 * seconds
+    return Effect(is_observed, {"ms of pause": round(gap * 1000)}, f"{name} paused for {gap:.1f} s")
 
 
 async def _pause_member(nemesis: Nemesis) -> Effect:
@@ -211,7 +214,7 @@ async def _pause_member(nemesis: Nemesis) -> Effect:
     member.signal(signal.SIGSTOP)
     try:
         await asyncio.sleep(_pause_seconds(nemesis))
-        async with fleet.network_turn:
+        async with fleet.network_lock:
             await fleet.await_write(name)
         is_stopped = member.is_stopped
     finally:
@@ -220,13 +223,13 @@ async def _pause_member(nemesis: Nemesis) -> Effect:
 
 
 async def _shut_down(fleet: Fleet, name: str) -> bool:
-    """Let an application end regularly. It must end its member, too. Return whether both did."""
-    fleet.expect_end(*fleet.host(name))
+    """Shut an application down gracefully. Return True if it exited cleanly and also stopped its member."""
+    fleet.expect_exit(*fleet.host(name))
     code = await fleet.processes[name].end(END_SECONDS_MAX)
     if code == 0 and not fleet.running_members(name):
         return True
-    how = {None: "did not end", 0: "left its member running"}.get(code, f"ended with exit code {code}")
-    fleet.violations.append(f"{name} {how} at a regular shutdown")
+    how = {None: "did not exit", 0: "left its member running"}.get(code, f"exited with code {code}")
+    fleet.violations.append(f"{name} {how} during a graceful shutdown")
     await fleet.kill(name)
     return False
 
@@ -243,11 +246,11 @@ async def _restart_all(nemesis: Nemesis) -> Effect:
         for name in names:
             ended += await _shut_down(fleet, name)
             await fleet.restart(name)
-    return Effect(ended == len(names), {"regular shutdowns": ended}, f"all restarted {manner}")
+    return Effect(ended == len(names), {"graceful shutdowns": ended}, f"all restarted {manner}")
 
 
 async def _upgrade(nemesis: Nemesis) -> Effect:
-    """Restart one host after another with the current build. If they all have it, go back to the earlier one."""
+    """Restart the hosts one by one with the current build, or roll them back if they already run it."""
     fleet = nemesis.fleet
     is_upgrade = CURRENT_BUILD not in fleet.builds.values()
     build = CURRENT_BUILD if is_upgrade else fleet.first_build
@@ -255,7 +258,7 @@ async def _upgrade(nemesis: Nemesis) -> Effect:
         await _shut_down(fleet, name)
         fleet.builds[name] = build
         await fleet.restart(name)
-        async with fleet.network_turn:
+        async with fleet.network_lock:
             for writer in fleet.processes:
                 await fleet.await_write(writer)
         await asyncio.sleep(MIXED_SECONDS)
@@ -273,7 +276,7 @@ async def _operate(nemesis: Nemesis) -> Effect:
         try:
             answer = await process.do("operate", path=path, timeout_seconds=END_SECONDS_MAX)
             break
-        except ApplicationError as error:  # network faults go on meanwhile
+        except ApplicationError as error:  # a network fault may be in progress
             if monotonic() > deadline:
                 return Effect(False, note=str(error))
             await asyncio.sleep(0.1)
@@ -287,13 +290,17 @@ async def _operate(nemesis: Nemesis) -> Effect:
 # -- disks -------------------------------------------------------------------------------------------------
 
 
-async def _stops(fleet: Fleet, name: str, reason: str, member: MemberProcess | None = None) -> bool:
-    """Wait until a member has ended, and its application has logged this reason. Anything else is a violation."""
+async def _await_stop(fleet: Fleet, name: str, reason: str, member: MemberProcess | None = None) -> bool:
+    """
+    Wait until a member has exited and its application has logged `reason`.
+
+    On timeout, record a violation, kill the member and return False.
+    """
     member, deadline = member or fleet.member_processes[name], monotonic() + END_SECONDS_MAX
     report = re.compile(f"the member of this host.* has stopped: .*{reason}")
     while not (member.has_ended and report.search(fleet.log_of(name))):
         if monotonic() > deadline:
-            what = "ended without the report" if member.has_ended else "did not stop with"
+            what = "exited without reporting" if member.has_ended else "did not stop with"
             fleet.violations.append(f"the member of {name} {what} {reason!r}")
             await member.kill()
             return False
@@ -305,11 +312,11 @@ async def _fsync(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
     shim = fleet.shims[name]
     before = shim.get("syncs_failed")
-    fleet.expect_end(fleet.member_processes[name])
+    fleet.expect_exit(fleet.member_processes[name])
     shim.set("sync_errno", errno.EIO)
     try:
-        has_stopped = await _stops(fleet, name, os.strerror(errno.EIO))
-        async with fleet.network_turn:  # meanwhile the restarts fail, too
+        has_stopped = await _await_stop(fleet, name, os.strerror(errno.EIO))
+        async with fleet.network_lock:  # attempts to restart the member keep failing during this block
             await fleet.await_write(name)
     finally:
         shim.set("sync_errno", 0)
@@ -344,13 +351,13 @@ async def _disk_full(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
     disk = _loop_disk(nemesis, name)
     member, deadline = fleet.member_processes[name], monotonic() + END_SECONDS_MAX
-    fleet.expect_end(member)
+    fleet.expect_exit(member)
     disk.fill()
     try:
-        while not member.has_ended and monotonic() < deadline:  # until the log needs a new file
+        while not member.has_ended and monotonic() < deadline:  # write until the log needs a new file
             await fleet.processes[name].do("write", size_bytes=FILLER_SIZE_BYTES)
-        has_stopped = await _stops(fleet, name, "the disk is full")
-        async with fleet.network_turn:
+        has_stopped = await _await_stop(fleet, name, "the disk is full")
+        async with fleet.network_lock:
             await fleet.await_write(name)
     finally:
         disk.free()
@@ -361,8 +368,8 @@ async def _disk_full(nemesis: Nemesis) -> Effect:
 async def _cut_power(nemesis: Nemesis, names: list[str]) -> Effect:
     fleet = nemesis.fleet
     disks = {name: _loop_disk(nemesis, name) for name in names}
-    fleet.expect_end(*(fleet.member_processes[name] for name in names))
-    # Either the processes or the disks stop a moment earlier. Both must be safe.
+    fleet.expect_exit(*(fleet.member_processes[name] for name in names))
+    # In a power cut, either the processes or the disks may stop first. Both orders must be safe.
     if is_disk_first := nemesis.rng.random() < 0.5:
         for disk in disks.values():
             disk.cut_power()
@@ -387,29 +394,29 @@ async def _power_cut_all(nemesis: Nemesis) -> Effect:
 # -- members -----------------------------------------------------------------------------------------------
 
 
-async def _kill_soon(nemesis: Nemesis, spared: str) -> Effect:
-    """Kill a member at some point of a change, and restart it."""
+async def _kill_during_change(nemesis: Nemesis, spared: str) -> Effect:
+    """Kill and restart a member other than `spared`, at a random point during a membership change."""
     await asyncio.sleep(nemesis.rng.uniform(0.0, CHANGE_SECONDS))
     return await _kill(nemesis, [nemesis.rng.choice([name for name in nemesis.fleet.members if name != spared])])
 
 
 async def _join_empty(nemesis: Nemesis, name: str) -> None:
-    """Start a member on an empty directory, kill any member while it joins, and wait until it votes."""
+    """Restart a member with an empty directory, kill a random member as it joins, and wait until it is a voter."""
     fleet = nemesis.fleet
     shutil.rmtree(fleet.disks[name].data_dir)
     await fleet.restart(name)
-    await _kill_soon(nemesis, "")
+    await _kill_during_change(nemesis, "")
     await fleet.change_members(lambda states: states.get(name) == "voter")
 
 
 async def _lose_disk(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
     old_disk = (await fleet.processes[name].do("stats"))["disk_id"]
-    async with fleet.network_turn:
-        await fleet.share_visits(name)
+    async with fleet.network_lock:
+        await fleet.await_visits_replicated(name)
         await fleet.kill(name)
         await fleet.change_members(lambda states: states[name] != "voter", "replace", name=name, timeout=0)
-        await _kill_soon(nemesis, name)
+        await _kill_during_change(nemesis, name)
         await fleet.change_members(lambda states: states[name] == "joining")
     await _join_empty(nemesis, name)
     is_new = (await fleet.processes[name].do("stats"))["disk_id"] != old_disk
@@ -418,19 +425,19 @@ async def _lose_disk(nemesis: Nemesis) -> Effect:
 
 async def _remove_member(nemesis: Nemesis) -> Effect:
     fleet, name = nemesis.fleet, await nemesis.member()
-    fleet.expect_end(fleet.member_processes[name])
-    async with fleet.network_turn:
-        await fleet.share_visits(name)
+    fleet.expect_exit(fleet.member_processes[name])
+    async with fleet.network_lock:
+        await fleet.await_visits_replicated(name)
         await fleet.change_members(lambda states: states.get(name) != "voter", "remove", name=name, timeout=0)
-        await _kill_soon(nemesis, name)
-        is_told = await _stops(fleet, name, "was removed from the cluster.* It is not started again")
+        await _kill_during_change(nemesis, name)
+        has_stopped = await _await_stop(fleet, name, "was removed from the cluster.* It is not started again")
         await fleet.await_write(name)
-        await fleet.share_visits(name)
+        await fleet.await_visits_replicated(name)
     await fleet.kill(name)
     endpoint = fleet.network.endpoints(fleet.clients[0])[name]
     await fleet.change_members(lambda states: name in states, "add", name=name, endpoint=endpoint, timeout=0)
     await _join_empty(nemesis, name)
-    return Effect(is_told, {"members stopped": int(is_told)}, f"{name} votes again")
+    return Effect(has_stopped, {"members stopped": int(has_stopped)}, f"{name} votes again")
 
 
 # -- etcd --------------------------------------------------------------------------------------------------
@@ -482,7 +489,7 @@ async def _close_client(nemesis: Nemesis) -> Effect:
     name = nemesis.rng.choice(nemesis.fleet.clients)
     has_ended = await _shut_down(nemesis.fleet, name)
     await nemesis.fleet.restart(name)
-    return Effect(has_ended, {"regular shutdowns": int(has_ended)})
+    return Effect(has_ended, {"graceful shutdowns": int(has_ended)})
 
 
 async def _pause_client(nemesis: Nemesis) -> Effect:
@@ -494,7 +501,7 @@ async def _fork_client(nemesis: Nemesis) -> Effect:
     name = nemesis.rng.choice(nemesis.fleet.clients)
     code = (await nemesis.fleet.processes[name].do("fork", timeout_seconds=2 * END_SECONDS_MAX))["exit"]
     if code:
-        nemesis.fleet.violations.append(f"a forked child of {name} ended with {code}")
+        nemesis.fleet.violations.append(f"a forked child of {name} exited with code {code}")
     return Effect(code == 0, {"children": 1})
 
 
@@ -510,7 +517,7 @@ async def _kill_database(nemesis: Nemesis) -> Effect:
 async def _cut_database(nemesis: Nemesis) -> Effect:
     fleet, rng = nemesis.fleet, nemesis.rng
     there = rng.choice(list(fleet.processes)), rng.choice(list(fleet.databases))
-    back = there[1], there[0]  # alone, it loses only the replies
+    back = there[1], there[0]  # cutting only this direction loses just the replies
     links = rng.choice(({there}, {back}, {there, back}))
     return await nemesis.network(lambda: fleet.network.cut(links), DATABASE_CUT_SECONDS)
 
@@ -530,7 +537,7 @@ def _workers(server_pid: int) -> set[int]:
 
 
 async def _replace_workers(nemesis: Nemesis, *, by_reload: bool) -> Effect:
-    """Kill a worker of a web server, or send HUP to the server. Wait until it has replaced the workers."""
+    """Kill one worker of a web server, or reload the server with SIGHUP, and wait for the replacement workers."""
     service = nemesis.rng.choice([one for one in nemesis.fleet.services.values() if one.port])
     assert service.process is not None
     deadline, old = monotonic() + RELOAD_SECONDS_MAX, set[int]()
@@ -554,7 +561,7 @@ async def _kill_service(nemesis: Nemesis) -> Effect:
     await asyncio.sleep(nemesis.rng.choice(DOWN_SECONDS))
     await fleet.start_service(name)
     if process.returncode != -signal.SIGKILL:
-        fleet.violations.append(f"the service of {name} ended by itself with {process.returncode}")
+        fleet.violations.append(f"the service of {name} exited unexpectedly with code {process.returncode}")
     return Effect(True, {"services killed": 1})
 
 
@@ -591,7 +598,7 @@ async def _clock(nemesis: Nemesis) -> Effect:
             seen += is_shared and abs(wall - time() - shift) < JUMP_ERROR_SECONDS
         await asyncio.sleep(rng.uniform(0.3, 1.0))
     if rng.random() < 0.5:
-        # Otherwise the clocks stay wrong during the next faults.
+        # Reset the clocks only half of the time, so that later faults also run with wrong clocks.
         for name in names:
             fleet.shims[name].set("wall_shift_ns", 0)
     return Effect(seen == 2 * len(names), {"clock jumps": seen})
@@ -615,21 +622,21 @@ async def _cut_two_way(nemesis: Nemesis) -> Effect:
 
 async def _isolate_leader(nemesis: Nemesis) -> Effect:
     leader = await nemesis.fleet.leader()
-    everybody = set(nemesis.fleet.processes)
-    links = links_between({leader}, everybody)
+    hosts = set(nemesis.fleet.processes)
+    links = links_between({leader}, hosts)
     way = nemesis.rng.choice((lambda _: True, lambda link: link[0] == leader, lambda link: link[1] == leader))
     return await nemesis.cut(set(filter(way, links)))
 
 
 def ring(names: list[str]) -> set[Link]:
     """
-    Return the links to cut so that each member hears a different majority.
+    Return the links to cut so that each member receives messages from a different majority.
 
-    With three members each one hears only one other.
+    A member counts towards its own majority, so in a cluster of three it receives from only one other member.
     """
     count = len(names)
-    heard = count // 2
-    steps = [*range(1, heard // 2 + 1), *range(-(heard // 2), 0)] if heard % 2 == 0 else list(range(1, heard + 1))
+    peers = count // 2
+    steps = [*range(1, peers // 2 + 1), *range(-(peers // 2), 0)] if peers % 2 == 0 else list(range(1, peers + 1))
     kept = {(names[(at + step) % count], names[at]) for at in range(count) for step in steps}
     return links_between(names, names) - kept
 
@@ -640,7 +647,7 @@ async def _ring(nemesis: Nemesis) -> Effect:
 
 
 async def _bridge(nemesis: Nemesis) -> Effect:
-    # Two halves cannot reach each other. One more member reaches both.
+    # Split the cluster into two halves that cannot reach each other, plus one member that can reach both.
     _, *others = nemesis.rng.sample(nemesis.fleet.members, len(nemesis.fleet.members))
     half = len(others) // 2
     return await nemesis.cut(links_between(others[:half], others[half:]))
@@ -672,7 +679,7 @@ async def _slow(nemesis: Nemesis) -> Effect:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One kind of fault. `needs` is a capability of the machine, or ""."""
+    """A kind of fault. `needs` names the capability that it requires of the machine, if any."""
 
     name: str
     group: str
@@ -684,48 +691,48 @@ class Fault:
 FAULTS: Final = {
     fault.name: fault
     for fault in (
-        Fault("kill-leader", NODES, "kill -9 of the leader's host: application and member", _kill_leader),
-        Fault("kill-random", NODES, "kill -9 of any host", _kill_random),
-        Fault("kill-several", NODES, "kill -9 of the hosts of two members or more, not all", _kill_several),
-        Fault("kill-all", NODES, "kill -9 of the hosts of all members", _kill_all),
-        Fault("kill-member", NODES, "kill -9 of a member, which its application restarts", _kill_member),
-        Fault("kill-application", NODES, "kill -9 of an application, but not of its member", _kill_application),
-        Fault("pause", NODES, "SIGSTOP of a host for 0.1 to 8 s", _pause),
-        Fault("pause-member", NODES, "the same for a member, whose application must go on", _pause_member),
-        Fault("pause-application", NODES, "the same for an application, but not its member", _pause_application),
-        Fault("restart-all", NODES, "regular shutdown of all members, at once or one by one", _restart_all),
-        Fault("upgrade", NODES, "with --from: a rolling upgrade, and next time a rollback", _upgrade),
-        Fault("operate", NODES, "a transfer of the leadership, then a backup", _operate),
+        Fault("kill-leader", NODES, "kill the leader's host: application and member", _kill_leader),
+        Fault("kill-random", NODES, "kill a random host", _kill_random),
+        Fault("kill-several", NODES, "kill the hosts of at least two members, but not all", _kill_several),
+        Fault("kill-all", NODES, "kill the hosts of all members", _kill_all),
+        Fault("kill-member", NODES, "kill a member, which its application restarts", _kill_member),
+        Fault("kill-application", NODES, "kill an application, but not its member", _kill_application),
+        Fault("pause", NODES, "pause a host for 0.1 to 8 s", _pause),
+        Fault("pause-member", NODES, "pause a member, whose application must keep working", _pause_member),
+        Fault("pause-application", NODES, "pause an application, but not its member", _pause_application),
+        Fault("restart-all", NODES, "restart all members gracefully, at once or one by one", _restart_all),
+        Fault("upgrade", NODES, "with --from: alternate between rolling upgrades and rollbacks", _upgrade),
+        Fault("operate", NODES, "transfer leadership, then take a backup", _operate),
         Fault("fsync", NODES, "every fsync of a member fails with EIO", _fsync, SHIM),
         Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),
-        Fault("disk-full", NODES, "a member's filesystem has no free block", _disk_full, DISKS),
+        Fault("disk-full", NODES, "a member's filesystem fills up", _disk_full, DISKS),
         Fault("power-cut", NODES, "a member's filesystem loses unsynced data", _power_cut, DISKS),
-        Fault("power-cut-all", NODES, "the same for all members at once", _power_cut_all, DISKS),
+        Fault("power-cut-all", NODES, "all members lose unsynced data at once", _power_cut_all, DISKS),
         Fault("lose-disk", NODES, "a member loses its directory, and is replaced", _lose_disk),
         Fault("remove-member", NODES, "a running member is removed, and added again", _remove_member),
         Fault("clock", NODES, "wall clocks jump by an hour", _clock, SHIM),
         Fault("cut-one-way", NETWORK, "cut one direction between two members", _cut_one_way),
         Fault("cut-two-way", NETWORK, "cut off a minority, with some clients", _cut_two_way),
         Fault("isolate-leader", NETWORK, "cut off the leader, in both directions or one", _isolate_leader),
-        Fault("ring", NETWORK, "each member hears a different majority", _ring),
+        Fault("ring", NETWORK, "each member receives messages from a different majority", _ring),
         Fault("bridge", NETWORK, "cut off two halves from each other, but not from one member between them", _bridge),
-        Fault("reset", NETWORK, "TCP resets of connections", _reset),
-        Fault("hold", NETWORK, "hold all messages of members, then deliver them in a burst", _hold),
-        Fault("slow", NETWORK, "slow down all messages of members", _slow),
-        Fault("etcd-kill", NODES, "kill -9 of etcd's leader", _kill_etcd),
-        Fault("etcd-kill-both", NODES, "the same, and of the leading member", partial(_kill_etcd, with_member=True)),
-        Fault("etcd-kill-all", NODES, "kill -9 of all etcd servers", partial(_kill_etcd, is_all=True)),
-        Fault("etcd-pause", NODES, "SIGSTOP of etcd's leader", _pause_etcd),
-        Fault("etcd-lease", NODES, "SIGSTOP of the leading member beyond its lease", _lose_lease),
-        Fault("kill-client", NODES, "kill -9 of a client", _kill_client),
-        Fault("close-client", NODES, "regular shutdown of a client", _close_client),
-        Fault("pause-client", NODES, "SIGSTOP of a client beyond its window of ids", _pause_client),
+        Fault("reset", NETWORK, "reset TCP connections", _reset),
+        Fault("hold", NETWORK, "hold some members' messages, then deliver them in a burst", _hold),
+        Fault("slow", NETWORK, "slow down some members' messages", _slow),
+        Fault("etcd-kill", NODES, "kill etcd's leader", _kill_etcd),
+        Fault("etcd-kill-both", NODES, "kill etcd's leader and coordlib's", partial(_kill_etcd, with_member=True)),
+        Fault("etcd-kill-all", NODES, "kill all etcd servers", partial(_kill_etcd, is_all=True)),
+        Fault("etcd-pause", NODES, "pause etcd's leader", _pause_etcd),
+        Fault("etcd-lease", NODES, "pause the leading member until its lease expires", _lose_lease),
+        Fault("kill-client", NODES, "kill a client", _kill_client),
+        Fault("close-client", NODES, "restart a client gracefully", _close_client),
+        Fault("pause-client", NODES, "pause a client until its id window expires", _pause_client),
         Fault("fork-client", NODES, "a client forks while it mints ids", _fork_client),
-        Fault("kill-database", NODES, "kill -9 of a database server", _kill_database),
+        Fault("kill-database", NODES, "kill a database server", _kill_database),
         Fault("cut-database", NETWORK, "cut off an application from a database", _cut_database),
-        Fault("kill-worker", NODES, "kill -9 of a web worker", partial(_replace_workers, by_reload=False)),
-        Fault("kill-service", NODES, "kill -9 of a service with all its workers", _kill_service),
-        Fault("reload-service", NODES, "HUP of a web server", partial(_replace_workers, by_reload=True)),
+        Fault("kill-worker", NODES, "kill a web worker", partial(_replace_workers, by_reload=False)),
+        Fault("kill-service", NODES, "kill a service with all its workers", _kill_service),
+        Fault("reload-service", NODES, "send SIGHUP to a web server", partial(_replace_workers, by_reload=True)),
         Fault("lose-http", NETWORK, "responses are lost", partial(_disturb_requests, how="lose")),
         Fault("double-http", NETWORK, "requests arrive twice", partial(_disturb_requests, how="double")),
         Fault("delay-http", NETWORK, "requests or responses are late", partial(_disturb_requests, how="delay")),
@@ -737,21 +744,22 @@ _KILLS: Final = ("kill-leader", "kill-random", "kill-several", "kill-client")
 
 def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     """
-    The names of the faults for a workload.
+    Return the names of the faults that apply to a workload.
 
-    With etcd there are no disks. With etcd or shards, members bypass the proxies.
+    With etcd, members have no data on disk, so disk faults are omitted. With etcd or shards, members bypass the
+    proxies, so network faults are omitted.
     """
     if workload == "bank":
         return [*_KILLS, "kill-database", "cut-one-way", "isolate-leader", "cut-database"]
-    of_shop = [name for name in FAULTS if name.endswith(("-worker", "-service", "-http"))]
+    shop_faults = [name for name in FAULTS if name.endswith(("-worker", "-service", "-http"))]
     if workload == "shop":
-        return ["kill-leader", "kill-several", "kill-member", "kill-database", *of_shop]
+        return ["kill-leader", "kill-several", "kill-member", "kill-database", *shop_faults]
     if workload == "aggregates" and not has_etcd:
         return [*_KILLS, "pause-client", "cut-one-way", "isolate-leader"]
     if workload == "ids":
         return [*_KILLS, "close-client", "pause-client", "fork-client", "clock"]
-    names = [name for name in FAULTS if not name.endswith(("-client", "-database")) and name not in of_shop]
-    names.remove("upgrade")  # it needs an earlier build
+    names = [name for name in FAULTS if not name.endswith(("-client", "-database")) and name not in shop_faults]
+    names.remove("upgrade")  # added by the caller if --from is given
     if has_etcd:
         return [name for name in names if name.startswith(("etcd-", "kill-", "pause", "restart-", "operate", "clock"))]
     if has_shards:

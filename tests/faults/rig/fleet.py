@@ -1,4 +1,4 @@
-"""All processes of a run: starts, restarts and watches them."""
+"""Start, restart and monitor all processes of a run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.faults.rig.proxy import ProxyNetwork
 from tests.faults.rig.shim import Shim
 from tests.faults.rig.workspace import members_in
 
-if TYPE_CHECKING:  # only the shop needs its packages
+if TYPE_CHECKING:  # only the shop workload requires the example's dependencies
     from examples.shop.programs import Program
 
 __all__ = ["CLUSTER", "Fleet", "LivenessError"]
@@ -40,24 +40,27 @@ WATCH_SECONDS: Final = 0.2
 
 
 class LivenessError(Exception):
-    """The cluster made no progress in time. This is a violation."""
+    """The cluster failed to make progress in time, which counts as a violation."""
 
 
 class Fleet:
     """
-    The hosts, by name. That of a member has an application, and the member that it starts: a process for each shard.
+    The hosts of a run, identified by name.
+
+    Every host runs an application. On a member's host, the application also starts one member process per shard.
 
     Args:
-        directory: For histories, logs and other files of the processes.
-        shims: One for each process, or none.
-        etcd: Keeps the log, in place of the disks.
-        databases: The servers that the workload needs. The network must have proxies for them.
-        first_build: The directory from which all hosts import coordlib at first.
+        directory: Where the processes write their histories, logs and other files.
+        shims: The shim of each host. Empty if the run uses no shims.
+        etcd: The etcd cluster that stores the log instead of the disks, if any.
+        databases: The database servers that the workload needs. The network must have proxies for them.
+        first_build: The directory from which all hosts initially import coordlib.
 
     Attributes:
-        builds: By host, the directory from which its next process imports coordlib.
-        services: By host. A workload may add them before the start. Each is killed and started with its host.
-        http_proxy: It stands between these services.
+        builds: For each host, the directory from which its next process will import coordlib.
+        services: The service on each host, which is killed and restarted with the host. A workload may add services
+            before the fleet starts.
+        http_proxy: The proxy through which the services call each other.
     """
 
     def __init__(
@@ -82,7 +85,7 @@ class Fleet:
         self.etcd = etcd
         self.directory = directory
         self.network = network
-        self.network_turn = asyncio.Lock()  # held by a fault of the network, or to keep such faults away
+        self.network_lock = asyncio.Lock()  # held during a network fault, or to prevent one
         self.disks = disks
         self.shims = shims
         self.members = list(disks)
@@ -110,14 +113,14 @@ class Fleet:
         for made in (self.histories, self.logs):
             made.mkdir()
 
-    # -- life ----------------------------------------------------------------------------------------------
+    # -- life cycle ----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start all processes, members first: a new cluster needs all of them."""
-        await asyncio.gather(*(self.begin(name) for name in self.members))
-        await asyncio.gather(*(self.settle(name) for name in self.members))
+        """Start all processes. The members go first, because a new cluster needs all of them in order to form."""
+        await asyncio.gather(*(self.spawn(name) for name in self.members))
+        await asyncio.gather(*(self.await_ready(name) for name in self.members))
         await asyncio.gather(*(self.restart(name) for name in self.clients))
-        self._watch = asyncio.create_task(self._watching())
+        self._watch = asyncio.create_task(self._monitor())
 
     async def close(self) -> None:
         """Kill all running processes."""
@@ -129,49 +132,49 @@ class Fleet:
 
     @property
     def member_processes(self) -> dict[str, MemberProcess]:
-        """The process of each member; with shards, that of the first one."""
+        """The process of each member, or of its first shard if there are several."""
         return {name: processes[0] for name, processes in self.shard_processes.items()}
 
     def host(self, name: str) -> list[Process | MemberProcess]:
-        """The processes of a host."""
+        """Return the application and member processes of a host."""
         return [self.processes[name], *self.shard_processes.get(name, ())]
 
     def log_of(self, name: str) -> str:
-        """The log of a host's application since its start, and that of its service. Either may supervise the member."""
+        """Return the logs of a host's current application and of its service, as either may supervise the member."""
         path = self.services[name].log if name in self.services else None
         return self.processes[name].log_since_start() + (path.read_text("utf-8", "replace") if path else "")
 
-    def expect_end(self, *processes: Process | MemberProcess) -> None:
-        """A fault is going to end these processes. An earlier end is a violation."""
-        self._note_ends()
+    def expect_exit(self, *processes: Process | MemberProcess) -> None:
+        """Mark processes as about to be stopped by a fault. Any that have already exited count as violations."""
+        self._record_unexpected_exits()
         for process in processes:
-            process.is_expected_to_end = True
+            process.is_expected_to_exit = True
 
     async def kill(self, name: str) -> int:
-        """Kill all processes of a host at once, and wait for their end. Returns the exit code of the application."""
-        self.expect_end(*self.host(name))
+        """Kill all processes of a host, wait for them to exit, and return the application's exit code."""
+        self.expect_exit(*self.host(name))
         self._host_up_since[name] = math.inf
         self.kill_service(name)
         for process in self.host(name):
             process.signal(signal.SIGKILL)
-        code = await self.processes[name].wait_for_end()
-        for _ in range(2):  # a member that is starting forks once
+        code = await self.processes[name].wait_for_exit()
+        for _ in range(2):  # a starting member forks once, so a single pass could miss its child
             for pid in self.running_members(name):
                 await MemberProcess(pid).kill()
         return code
 
     def kill_service(self, name: str) -> None:
-        """Kill all processes of the service of a host, if it has one."""
+        """Kill all processes of the host's service, if it has one."""
         self._service_up_since[name] = math.inf
         if name in self.services:
             self.services[name].kill()
 
     async def start_service(self, name: str) -> None:
         """
-        Start the service of a host, if it has one that does not run.
+        Start the host's service, if it has one and it is not already running.
 
         Raises:
-            LivenessError: It does not answer.
+            LivenessError: The service did not become ready.
         """
         if name in self.services and self.services[name].process is None:
             self.services[name].start()
@@ -182,12 +185,16 @@ class Fleet:
             self._service_up_since[name] = monotonic()
 
     def seconds_up(self, name: str) -> float:
-        """For how long the service of a host has run, and with it the hosts of a quorum."""
+        """Return how long the host's service and a quorum of members have both been running."""
         quorum_since = sorted(self._host_up_since[member] for member in self.members)[len(self.members) // 2]
         return max(0, monotonic() - max(quorum_since, self._service_up_since.get(name, math.inf)))
 
     def variables(self, name: str) -> dict[str, str]:
-        """The environment in which `Cluster.from_env()` shares the member of a host. All times have their defaults."""
+        """
+        Return the environment variables that make `Cluster.from_env()` share the host's member.
+
+        All timeouts keep their default values.
+        """
         return {
             "COORDLIB_CLUSTER": CLUSTER,
             "COORDLIB_NODE": name,
@@ -197,7 +204,7 @@ class Fleet:
         }
 
     def running_members(self, name: str) -> list[int]:
-        """The ids of the member processes that a host has now."""
+        """Return the ids of the member processes currently running on a host."""
         return members_in(self.disks[name].data_dir) if name in self.disks else []
 
     def _dsn(self, name: str, database: str) -> str:
@@ -233,8 +240,8 @@ class Fleet:
             arguments |= {"log": self.etcd.url, "data_dir": None}
         return {"kind": "member", "positional": [CLUSTER], "arguments": arguments, **common}
 
-    async def begin(self, name: str) -> None:
-        """Start a process. `settle` then waits until it is ready."""
+    async def spawn(self, name: str) -> None:
+        """Spawn a host's application without waiting for it to become ready."""
         self._incarnations += 1
         incarnation = f"{name}-{self._incarnations}"
         environment = self.shims[name].environment if self.shims else {}
@@ -249,12 +256,12 @@ class Fleet:
             build=self.builds[name],
         )
 
-    async def settle(self, name: str) -> None:
+    async def await_ready(self, name: str) -> None:
         """
-        Wait until a process has started its node, and start its work if the others are working.
+        Wait until a host's node has started, and start its workload if the other hosts are running theirs.
 
         Raises:
-            LivenessError: The node does not start.
+            LivenessError: The node did not start.
         """
         process = self.processes[name]
         try:
@@ -266,14 +273,14 @@ class Fleet:
             if self._is_loaded:
                 await process.do("load")
         except ApplicationError as error:
-            raise LivenessError(f"{name} does not start: {error}") from error
+            raise LivenessError(f"{name} did not start: {error}") from error
 
     async def await_member(self, name: str) -> None:
         """
-        Wait until the member of a host answers its application. From then on, its end is a violation.
+        Wait until a host's member responds to its application, then monitor the member for unexpected exits.
 
         Raises:
-            LivenessError: It does not answer in time.
+            LivenessError: The member did not respond in time.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + START_SECONDS_MAX
@@ -283,27 +290,27 @@ class Fleet:
             pids, status = [members_in(path) for path in directories], await self.processes[name].do("stats")
             is_up = all("node" in shard for shard in status.get("shards", [status]))
             if is_up and {len(own) for own in pids} == {1} and pids == list(map(members_in, directories)):
-                self._note_ends()
+                self._record_unexpected_exits()
                 self.shard_processes[name] = [MemberProcess(pid) for (pid,) in pids]
                 return
             if loop.time() > deadline:
-                raise LivenessError(f"the member of {name} does not start: {status.get('problems')}")
+                raise LivenessError(f"the member of {name} did not start: {status.get('problems')}")
             await asyncio.sleep(0.05)
 
     async def restart(self, *names: str) -> None:
-        """Start processes that have ended, each with its old disk."""
+        """Restart stopped hosts with their existing disks, and wait until they are ready."""
         for name in names:
-            await self.begin(name)
-        await asyncio.gather(*(self.settle(name) for name in names))
+            await self.spawn(name)
+        await asyncio.gather(*(self.await_ready(name) for name in names))
 
     async def change_members(
         self, is_done: Callable[[dict[str, str]], bool], method: str = "list", **arguments: Any
     ) -> None:
         """
-        Let a client call a method of `cluster.members`, until the states of the members are as wanted.
+        Have a client call a membership method repeatedly, until `is_done` accepts the members' states.
 
         Raises:
-            LivenessError: They are not, in time.
+            LivenessError: The members did not reach the expected states in time.
         """
         client, loop = self.processes[self.clients[0]], asyncio.get_running_loop()
         deadline = loop.time() + CATCH_UP_SECONDS_MAX
@@ -312,30 +319,34 @@ class Fleet:
             if states is not None and is_done(states):
                 return
             if loop.time() > deadline:
-                raise LivenessError(f"the change of members does not end ({method} {arguments}): {states}")
+                raise LivenessError(f"the membership change did not finish ({method} {arguments}): {states}")
             if states is None or (await client.do("members", method=method, arguments=arguments))["states"] == states:
                 await asyncio.sleep(0.05)
 
     async def await_write(self, name: str) -> None:
         """
-        Wait until the application of a host has written, while its member is paused or down. Hold `network_turn`.
+        Wait until a host's application completes a write, even if its own member is paused or down.
+
+        The caller must hold `network_lock`, so that no network fault interferes.
 
         Raises:
-            LivenessError: It cannot.
+            LivenessError: No write succeeded in time.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + LEADER_SECONDS_MAX
         while not (await self.processes[name].do("write", size_bytes=1))["is_written"]:
             if loop.time() > deadline:
-                raise LivenessError(f"the application of {name} does not go on through the other members")
+                raise LivenessError(f"the application of {name} could not write through the other members")
             await asyncio.sleep(0.05)
 
-    async def share_visits(self, name: str) -> None:
+    async def await_visits_replicated(self, name: str) -> None:
         """
-        Wait until all members have the eventual counts of this one. An eventual map may lose what only one disk has.
+        Wait until the eventual counters of member `name` have reached all other members.
+
+        Call this before destroying a disk, because an eventual map may lose updates that exist on only one disk.
 
         Raises:
-            LivenessError: They do not get them in time.
+            LivenessError: The counters were not replicated in time.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CATCH_UP_SECONDS_MAX
@@ -343,23 +354,23 @@ class Fleet:
         for other in self.members:
             while Counter(own) - Counter((await self.processes[other].do("visits"))["visits"]):
                 if loop.time() > deadline:
-                    raise LivenessError(f"{other} does not get the eventual counts of {name}")
+                    raise LivenessError(f"{other} did not receive the eventual counters of {name}")
                 await asyncio.sleep(0.05)
 
-    # -- work ----------------------------------------------------------------------------------------------
+    # -- workload ------------------------------------------------------------------------------------------
 
     async def load(self) -> None:
-        """Start the work in all processes, also in those that start later."""
+        """Start the workload in all processes, including any that start later."""
         self._is_loaded = True
         await asyncio.gather(*(process.do("load") for process in self.processes.values()))
 
     async def unload(self) -> None:
-        """End the work in all processes."""
+        """Stop the workload in all processes, and collect their error counts."""
         self._is_loaded = False
         for name, process in self.processes.items():
             answer = await process.do("unload", timeout_seconds=60)
             if answer["stuck"]:
-                self.violations.append(f"{name}: operations that never ended, in {', '.join(answer['stuck'])}")
+                self.violations.append(f"{name}: operations are stuck in the threads {', '.join(answer['stuck'])}")
             for kind, count in answer["errors"].items():
                 self.errors[kind] = self.errors.get(kind, 0) + count
 
@@ -386,14 +397,14 @@ class Fleet:
                     found[name] = answer
             elif not isinstance(answer, ApplicationError):
                 raise answer
-        self._note_leaders(found)
+        self._record_leaders(found)
         for name, known in found.items():
             wire = known.get("wire", {})
             lost = wire.get("connection_lost", 0) + wire.get("disconnected", 0)
             self._connections_lost[running[name]] = lost
         return found
 
-    def _note_leaders(self, stats: dict[str, dict[str, Any]]) -> None:
+    def _record_leaders(self, stats: dict[str, dict[str, Any]]) -> None:
         for name, one in stats.items():
             if one.get("role") == "leader":
                 other = self.leader_by_term.setdefault(one["term"], name)
@@ -407,7 +418,7 @@ class Fleet:
 
     @property
     def connections_lost(self) -> int:
-        """Number of lost connections of all members that ever ran, as of the last `stats`."""
+        """The number of connections lost by all past and present members, as of the last call to `stats`."""
         return sum(self._connections_lost.values())
 
     async def leader(self, timeout_seconds: float = LEADER_SECONDS_MAX, *, shard: int = 0) -> str:
@@ -429,12 +440,12 @@ class Fleet:
                 raise LivenessError(f"no leader within {timeout_seconds:g} s: {known}")
             await asyncio.sleep(0.05)
 
-    async def agreed(self) -> None:
+    async def await_agreement(self) -> None:
         """
-        Wait until all members have applied the same entries. No work may run.
+        Wait until all members have applied the same entries. The workload must be stopped first.
 
         Raises:
-            LivenessError: They did not catch up in time.
+            LivenessError: The members did not catch up in time.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CATCH_UP_SECONDS_MAX
@@ -451,24 +462,24 @@ class Fleet:
             ):
                 return
             if loop.time() > deadline:
-                raise LivenessError(f"the members do not agree within {CATCH_UP_SECONDS_MAX:g} s: {facts}")
+                raise LivenessError(f"the members did not agree within {CATCH_UP_SECONDS_MAX:g} s: {facts}")
             await asyncio.sleep(0.05)
 
-    async def _watching(self) -> None:
-        """Record leaders, and processes that end without a fault."""
+    async def _monitor(self) -> None:
+        """Keep recording leaders and unexpected process exits until cancelled."""
         while True:
             await self.stats()
-            self._note_ends()
+            self._record_unexpected_exits()
             await asyncio.sleep(WATCH_SECONDS)
 
-    def _note_ends(self) -> None:
+    def _record_unexpected_exits(self) -> None:
         for name, application in self.processes.items():
             for process in self.host(name):
-                if not process.is_expected_to_end and process.has_ended:
-                    process.is_expected_to_end = True
+                if not process.is_expected_to_exit and process.has_ended:
+                    process.is_expected_to_exit = True
                     what = (
-                        f"{name} ended unexpectedly with exit code {application.exit_code}"
+                        f"{name} exited unexpectedly with code {application.exit_code}"
                         if process is application
-                        else f"the member of {name} ended unexpectedly"
+                        else f"the member of {name} exited unexpectedly"
                     )
                     self.violations.append("\n    ".join([what, *application.log_since_start().splitlines()[-5:]]))

@@ -1,4 +1,4 @@
-"""A proxy for HTTP that loses, doubles and delays single exchanges. It opens a connection for each request."""
+"""An HTTP proxy that can lose responses, duplicate requests and delay either."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from typing import Final
 
 __all__ = ["HTTPProxy"]
 
-DELAY_SECONDS: Final = (0.5, 7.0)  # some are beyond the timeout of a transaction
+DELAY_SECONDS: Final = (0.5, 7.0)  # the longer delays exceed the transaction timeout
 
 
 class HTTPProxy:
     """
+    Forwards each request to a local port over a new connection.
+
     Attributes:
-        due: What happens to the next requests: "lose", "double" or "delay".
+        due: The faults to apply to the next requests, one each: "lose", "double" or "delay".
     """
 
     def __init__(self, port: int, rng: random.Random) -> None:
@@ -27,7 +29,7 @@ class HTTPProxy:
         self._tasks: set[object] = set()  # the event loop keeps only weak references
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """For `asyncio.start_server`."""
+        """Handle one client connection. This is the callback for `asyncio.start_server`."""
         self._tasks.add(asyncio.current_task())
         with suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             head = await reader.readuntil(b"\r\n\r\n")
@@ -49,7 +51,7 @@ class HTTPProxy:
         self._tasks.remove(asyncio.current_task())
 
     async def _double(self, request: bytes, writer: asyncio.StreamWriter) -> None:
-        """Deliver a request twice, at once or with a pause. The first response counts."""
+        """Deliver a request twice, either concurrently or after a delay, and forward the first response."""
 
         async def deliver(pause_seconds: float) -> None:
             await asyncio.sleep(pause_seconds)

@@ -1,6 +1,8 @@
-"""A network with a namespace for each process, on one bridge. nftables drop and reset packets, tbf holds and slows them.
+"""
+A network in which each host has its own namespace, and all are connected by a bridge.
 
-All addresses, rules and devices are in namespaces of this run. Needs root, ip, tc and nft.
+nftables rules drop packets and reset connections, and a token bucket filter (tbf) holds or slows traffic. All
+addresses, rules and devices are confined to the run's namespaces. This requires root, ip, tc and nft.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from tests.faults.rig.network import Link, Seen
+from tests.faults.rig.network import AffectedTraffic, Link
 from tests.faults.rig.workspace import command
 
 __all__ = ["NamespaceNetwork"]
@@ -25,38 +27,38 @@ _RELEASE_SECONDS: Final = 0.3
 
 
 class NamespaceNetwork:
-    """See `tests.faults.rig.network.Network`."""
+    """An implementation of `Network` that uses Linux network namespaces."""
 
     def __init__(self, tag: str, members: Sequence[str], clients: Sequence[str]) -> None:
         self._names = [*members, *clients]
         self._members = list(members)
         self._tag = tag
         self._address = {name: f"10.77.0.{number}" for number, name in enumerate(self._names, start=1)}
-        self._cut: set[str] = set()  # names with a rule
-        self._queued: set[str] = set()  # names with a queue
+        self._cut: set[str] = set()  # hosts that have an nftables rule
+        self._queued: set[str] = set()  # hosts that have a tbf queue
         self._unit = ""
 
-    def _space(self, name: str) -> str:
+    def _namespace(self, name: str) -> str:
         return f"{self._tag}-{name}"
 
     async def open(self) -> None:
-        hub = self._space("hub")
+        hub = self._namespace("hub")
         await command("ip", "netns", "add", hub)
         await command("ip", "-n", hub, "link", "add", "bridge", "type", "bridge")
         await command("ip", "-n", hub, "link", "set", "bridge", "up")
         for number, name in enumerate(self._names):
-            space, port = self._space(name), f"port{number}"
-            await command("ip", "netns", "add", space)
-            peer = ("peer", "name", "eth0", "netns", space)
+            namespace, port = self._namespace(name), f"port{number}"
+            await command("ip", "netns", "add", namespace)
+            peer = ("peer", "name", "eth0", "netns", namespace)
             await command("ip", "-n", hub, "link", "add", port, "type", "veth", *peer)
             await command("ip", "-n", hub, "link", "set", port, "master", "bridge", "up")
-            await command("ip", "-n", space, "addr", "add", f"{self._address[name]}/24", "dev", "eth0")
-            await command("ip", "-n", space, "link", "set", "lo", "up")
-            await command("ip", "-n", space, "link", "set", "eth0", "up")
+            await command("ip", "-n", namespace, "addr", "add", f"{self._address[name]}/24", "dev", "eth0")
+            await command("ip", "-n", namespace, "link", "set", "lo", "up")
+            await command("ip", "-n", namespace, "link", "set", "eth0", "up")
 
     async def close(self) -> None:
         for name in (*self._names, "hub"):
-            await command("ip", "netns", "del", self._space(name), is_checked=False)
+            await command("ip", "netns", "del", self._namespace(name), is_checked=False)
 
     def endpoints(self, seen_from: str) -> dict[str, str]:
         return {name: f"tcp://{self._address[name]}:{PORT}" for name in self._members}
@@ -66,20 +68,20 @@ class NamespaceNetwork:
 
     async def move(self, name: str) -> None:
         """
-        Give a namespace a new address, as a new pod gets one.
+        Give a host a new address, as happens when a pod is replaced.
 
-        Nobody answers at the old address, not even with a reset.
+        Packets sent to the old address get no response, not even a reset.
         """
         number = 1 + max(int(address.rpartition(".")[2]) for address in self._address.values())
         self._address[name] = f"10.77.0.{number}"
-        await command("ip", "-n", self._space(name), "addr", "flush", "dev", "eth0")
-        await command("ip", "-n", self._space(name), "addr", "add", f"{self._address[name]}/24", "dev", "eth0")
+        await command("ip", "-n", self._namespace(name), "addr", "flush", "dev", "eth0")
+        await command("ip", "-n", self._namespace(name), "addr", "add", f"{self._address[name]}/24", "dev", "eth0")
 
     async def publish(self, name: str, port: int) -> None:
         """
-        Let other namespaces reach a member at this port, as `docker run --publish` does.
+        Forward `port` to a member, as `docker run --publish` does.
 
-        Its own namespace cannot.
+        The port is reachable from other namespaces, but not from the member's own.
         """
         rule = f"tcp dport {port} dnat to {self._address[name]}:{PORT}"
         chain = f"chain ports {{\ntype nat hook prerouting priority -100;\n{rule}\n}}"
@@ -87,10 +89,10 @@ class NamespaceNetwork:
 
     def prefix(self, name: str) -> Sequence[str]:
         # `ip netns exec` would also copy the mounts, and keep a filesystem busy.
-        return ("nsenter", f"--net=/run/netns/{self._space(name)}")
+        return ("nsenter", f"--net=/run/netns/{self._namespace(name)}")
 
     async def _nft(self, name: str, text: str) -> str:
-        return await command(*self.prefix(name), "nft", "-f", "-", given=text)
+        return await command(*self.prefix(name), "nft", "-f", "-", stdin=text)
 
     async def _rules(self, links: Iterable[Link], verdict: str) -> None:
         into: dict[str, list[str]] = {}
@@ -131,12 +133,12 @@ class NamespaceNetwork:
             *self.prefix(name), "tc", "qdisc", verb, "dev", "eth0", "root", *(["tbf", *shape] if shape else [])
         )
 
-    async def _queue_facts(self, name: str) -> dict[str, int]:
+    async def _queue_stats(self, name: str) -> dict[str, int]:
         text = await command(*self.prefix(name), "tc", "-s", "-j", "qdisc", "show", "dev", "eth0")
-        facts: dict[str, int] = json.loads(text)[0]
-        return facts
+        stats: dict[str, int] = json.loads(text)[0]
+        return stats
 
-    async def heal(self) -> Seen:
+    async def heal(self) -> AffectedTraffic:
         count = 0
         for name in sorted(self._cut):
             listed = await command(*self.prefix(name), "nft", "list", "table", "inet", _TABLE)
@@ -145,12 +147,12 @@ class NamespaceNetwork:
         self._cut = set()
         queued, self._queued = sorted(self._queued), set()
         for name in queued:
-            facts = await self._queue_facts(name)
-            count += facts["qlen"] if self._unit == "packets held" else facts["overlimits"]
+            stats = await self._queue_stats(name)
+            count += stats["qlen"] if self._unit == "packets held" else stats["overlimits"]
             await self._tc(name, "change", _RELEASE)
         if queued:
-            # Let the queue deliver its packets first: they are lost when it is deleted.
+            # Let the queues drain first, because deleting a queue drops its packets.
             await asyncio.sleep(_RELEASE_SECONDS)
             for name in queued:
                 await self._tc(name, "del", ())
-        return Seen(count, self._unit)
+        return AffectedTraffic(count, self._unit)

@@ -1,18 +1,18 @@
-"""Faults of a network. `netns` and `proxy` implement them."""
+"""The interface for network faults, which `netns` and `proxy` implement."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
-__all__ = ["Link", "Network", "Seen", "links_between"]
+__all__ = ["AffectedTraffic", "Link", "Network", "links_between"]
 
 Link: TypeAlias = tuple[str, str]
-"""(source, target): one direction between two processes, by name."""
+"""One direction of traffic between two processes, as a pair of names: (source, target)."""
 
 
-class Seen(NamedTuple):
-    """The observed effect of a fault: a number, and its unit. 0 means that the fault had no effect."""
+class AffectedTraffic(NamedTuple):
+    """The amount of traffic that a network fault affected. Zero means that the fault had no effect."""
 
     number: int
     unit: str
@@ -22,26 +22,27 @@ class Network(Protocol):
     """
     The network between the processes of a run.
 
-    `cut`, `hold`, `slow` and `reset` begin a fault and return at once. `heal` ends it. There is one fault at a time.
+    `cut`, `hold`, `slow` and `reset` start a fault and return immediately, and `heal` ends it. Only one fault can be
+    active at a time.
     """
 
     async def open(self) -> None:
         """Create the network."""
 
     async def close(self) -> None:
-        """Remove the network, also after a failed `open`."""
+        """Tear down the network. This is safe even if `open` failed."""
 
     def endpoints(self, seen_from: str) -> dict[str, str]:
-        """Return all members' endpoints for one process. A member's own endpoint is the address on which it listens."""
+        """Return the endpoints at which `seen_from` reaches the members. Its own entry is its listening address."""
 
     def prefix(self, name: str) -> Sequence[str]:
-        """Return a command that runs a program in this process's part of the network."""
+        """Return the command prefix that runs a program on the network of host `name`."""
 
     async def cut(self, links: Iterable[Link]) -> None:
-        """Let nothing pass in these directions. Data sent meanwhile is lost, or TCP sends it again later."""
+        """Block all traffic on `links`. Data sent in the meantime is either lost or retransmitted later by TCP."""
 
     async def reset(self, links: Iterable[Link]) -> None:
-        """Reset all connections with one of these directions, on both sides."""
+        """Reset both ends of every connection that uses one of `links`."""
 
     async def hold(self, names: Iterable[str]) -> None:
         """Hold all data that these processes send. `heal` delivers it at once, in order."""
@@ -49,11 +50,11 @@ class Network(Protocol):
     async def slow(self, names: Iterable[str], rate_bits_per_second: int) -> None:
         """Limit the rate at which these processes send."""
 
-    async def heal(self) -> Seen:
+    async def heal(self) -> AffectedTraffic:
         """End the current fault. Return its observed effect."""
 
 
 def links_between(left: Iterable[str], right: Iterable[str]) -> set[Link]:
-    """Return both directions between each process on the left and each on the right."""
+    """Return the links in both directions between every process in `left` and every process in `right`."""
     pairs = {(a, b) for a in left for b in right if a != b}
     return pairs | {(b, a) for a, b in pairs}

@@ -1,4 +1,4 @@
-"""The process of an application, and that of a member, seen from outside."""
+"""The objects through which the rig controls application and member processes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CURRENT_BUILD: Final = Path(coordlib.__file__).resolve().parent.parent
 
 
 class ApplicationError(Exception):
-    """An application did not reply, has ended, or replied with an error."""
+    """An application exited, failed to reply in time, or replied with an error."""
 
 
 def _state(pid: int) -> str:
@@ -36,11 +36,11 @@ def _state(pid: int) -> str:
 
 
 class MemberProcess:
-    """One run of a member. An application has started it, and it is no child of this process."""
+    """A member's process. It was started by an application, so it is not a child of the rig."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self.is_expected_to_end = False
+        self.is_expected_to_exit = False
         self._identity = identify_process(pid)
 
     @property
@@ -53,12 +53,12 @@ class MemberProcess:
         return _state(self.pid) == "T"
 
     def has_mapped(self, path: Path) -> bool:
-        """Whether this file is in its memory."""
+        """Return True if the process has mapped the file `path` into memory."""
         return str(path.resolve()) in Path(f"/proc/{self.pid}/maps").read_text()
 
     @property
     def build(self) -> Path:
-        """The directory from which it imports coordlib."""
+        """The directory from which the process imports coordlib."""
         variables = os.fsdecode(Path(f"/proc/{self.pid}/environ").read_bytes()).split("\0")
         paths = dict(variable.partition("=")[::2] for variable in variables)["PYTHONPATH"]
         return next(path for path in map(Path, paths.split(os.pathsep)) if (path / "coordlib").is_dir())
@@ -69,28 +69,21 @@ class MemberProcess:
                 os.kill(self.pid, number)
 
     async def kill(self) -> None:
-        """Kill the process, and wait for its end."""
-        self.is_expected_to_end = True
+        """Kill the process and wait for it to exit."""
+        self.is_expected_to_exit = True
         self.signal(signal.SIGKILL)
         while not self.has_ended:
             await asyncio.sleep(0.002)
 
 
 class Process:
-    """
-    One run of an application's process. The operating system kills it when its parent dies.
-
-    Args:
-        prefix: A command such as `nsenter` that replaces itself with the program, with the same process id.
-        environment: Additional environment variables.
-        build: The directory from which it imports coordlib. The rig's own code is always the current one.
-    """
+    """An application's process. The operating system kills it if the rig dies."""
 
     def __init__(self, name: str, log_path: Path) -> None:
         self.name = name
         self.log_path = log_path
-        self.log_begin = log_path.stat().st_size if log_path.exists() else 0
-        self.is_expected_to_end = False
+        self.log_offset = log_path.stat().st_size if log_path.exists() else 0
+        self.is_expected_to_exit = False
         self._process: asyncio.subprocess.Process
         self._answers: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._ids = itertools.count(1)
@@ -100,21 +93,29 @@ class Process:
     async def spawn(
         cls,
         name: str,
-        given: dict[str, Any],
+        settings: dict[str, Any],
         *,
         log_path: Path,
         prefix: Sequence[str] = (),
         environment: Mapping[str, str] = {},
         build: Path = CURRENT_BUILD,
     ) -> Process:
-        """Start a process, and send its settings. It dies with the thread that calls this."""
+        """
+        Start an application and send it its settings. The process is killed when the calling thread exits.
+
+        Args:
+            prefix: A command, such as `nsenter`, that execs the program and so keeps the same process id.
+            environment: Additional environment variables.
+            build: The directory from which the process imports coordlib. The rig itself always comes from the current
+                tree.
+        """
         self = cls(name, log_path)
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("COORDLIB_")}
         paths = [str(build), str(build / "transports"), str(CURRENT_BUILD)]
         paths += filter(None, [inherited.get("PYTHONPATH")])
         # `env` sets the variables only for the program, not for the prefix.
         changed = [f"{k}={v}" for k, v in {"PYTHONPATH": os.pathsep.join(paths), **environment}.items()]
-        # With -P, the working directory does not come before these paths.
+        # -P stops Python from putting the working directory ahead of these paths.
         command = [*prefix, "/usr/bin/env", *changed, sys.executable, "-P", "-m", PROGRAM]
         with open(log_path, "ab") as log:
             self._process = await asyncio.create_subprocess_exec(
@@ -124,11 +125,11 @@ class Process:
                 stderr=log,
                 env=inherited,
                 limit=LINE_SIZE_BYTES_MAX,
-                # In a session of its own, so that Ctrl-C reaches only the nemesis. That ends the applications.
+                # Use a new session, so that Ctrl-C reaches only the rig, which then stops the applications.
                 start_new_session=True,
             )
         self._reader = asyncio.create_task(self._read())
-        self._send(given)
+        self._send(settings)
         return self
 
     @property
@@ -141,7 +142,7 @@ class Process:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code. A negative one is the signal that killed the process."""
+        """The exit code, or the negated signal number if a signal killed the process."""
         return self._process.returncode
 
     @property
@@ -150,9 +151,9 @@ class Process:
         return _state(self.pid) == "T"
 
     def log_since_start(self) -> str:
-        """Return the log of this run of the process."""
+        """Return what this process has logged, without the output of earlier processes on the same host."""
         with open(self.log_path, "rb") as log:
-            log.seek(self.log_begin)
+            log.seek(self.log_offset)
             return log.read().decode("utf-8", "replace")
 
     def _send(self, request: dict[str, Any]) -> None:
@@ -160,7 +161,7 @@ class Process:
         try:
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
         except (BrokenPipeError, ConnectionResetError):
-            pass  # it has ended, which ends all waiting requests
+            pass  # the process has exited, and `_read` will fail all pending requests
 
     async def _read(self) -> None:
         assert self._process.stdout is not None
@@ -173,7 +174,7 @@ class Process:
         for waiting in self._answers.values():
             if not waiting.done():
                 waiting.set_exception(
-                    ApplicationError(f"{self.name} (process {self.pid}) has ended with {self.exit_code}")
+                    ApplicationError(f"{self.name} (process {self.pid}) exited with code {self.exit_code}")
                 )
         self._answers.clear()
 
@@ -182,10 +183,10 @@ class Process:
         Send a request, and wait for its reply.
 
         Raises:
-            ApplicationError: The process has ended, did not reply in time, or replied with an error.
+            ApplicationError: The process has exited, did not reply in time, or replied with an error.
         """
         if self.has_ended:
-            raise ApplicationError(f"{self.name} (process {self.pid}) has ended with {self.exit_code}")
+            raise ApplicationError(f"{self.name} (process {self.pid}) exited with code {self.exit_code}")
         number = next(self._ids)
         waiting = asyncio.get_running_loop().create_future()
         self._answers[number] = waiting
@@ -207,31 +208,31 @@ class Process:
         try:
             self._process.send_signal(number)
         except ProcessLookupError:
-            pass  # it has ended
+            pass  # the process has already exited
 
     async def kill(self) -> int:
-        """Kill the process, and wait for its end. Returns the exit code."""
-        self.is_expected_to_end = True
+        """Kill the process, wait for it to exit, and return the exit code."""
+        self.is_expected_to_exit = True
         self.signal(signal.SIGKILL)
-        return await self.wait_for_end()
+        return await self.wait_for_exit()
 
     async def end(self, timeout_seconds: float) -> int | None:
-        """Let the process end regularly. Returns the exit code, or None if it was too slow and was killed."""
-        self.is_expected_to_end = True
+        """Shut the process down gracefully and return its exit code. On timeout, kill it and return None."""
+        self.is_expected_to_exit = True
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
-            return await self.wait_for_end(timeout_seconds)
+            return await self.wait_for_exit(timeout_seconds)
         except TimeoutError:
             await self.kill()
             return None
 
-    async def wait_for_end(self, timeout_seconds: float | None = None) -> int:
+    async def wait_for_exit(self, timeout_seconds: float | None = None) -> int:
         """
-        Wait for the end of the process. Returns the exit code.
+        Wait for the process to exit, and return the exit code.
 
         Raises:
-            TimeoutError: It did not end in time.
+            TimeoutError: The process did not exit in time.
         """
         await asyncio.wait_for(asyncio.shield(self._reader), timeout_seconds)
         assert self._process.returncode is not None

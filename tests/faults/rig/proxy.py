@@ -1,10 +1,11 @@
-"""A network of proxies on the loopback interface. It needs no privileges.
+"""
+A network of TCP proxies on the loopback interface, which needs no privileges.
 
-There is one listener for each ordered pair of processes. So a proxy knows both ends of each connection, and each
-direction can have its own faults. A client may learn the endpoints that one member uses for the others, and then use
-that member's proxies.
+Each ordered pair of processes has its own listener, so the proxy knows both ends of every connection and can apply
+faults to each direction separately. Note that a client may learn the endpoints that one member uses for the others, and
+then connect through that member's proxies.
 
-Database servers on Unix sockets can take part. Each process reaches one through its own socket.
+Database servers that listen on Unix sockets can be proxied too. Each process gets its own socket for each server.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from coordlib.testing.ports import free_endpoints, free_port
-from tests.faults.rig.network import Link, Seen
+from tests.faults.rig.network import AffectedTraffic, Link
 
 __all__ = ["DirectNetwork", "ProxyNetwork"]
 
@@ -29,24 +30,24 @@ _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
 class _Direction:
-    """The faults of one direction between two processes, on all their connections."""
+    """The fault state of all traffic from one process to another."""
 
     def __init__(self) -> None:
         self.is_open = asyncio.Event()
         self.is_open.set()
         self.rate_bytes_per_second = 0
-        self.kept_bytes = 0  # held back or slowed
+        self.kept_bytes = 0  # bytes held back or slowed by the current fault
         self.free_at = 0.0
 
 
 class _Connection:
-    """A connection through the proxy: two sockets."""
+    """A proxied connection, which consists of one socket to each end."""
 
     def __init__(self, opener: str, target: str, ends: Sequence[asyncio.StreamWriter]) -> None:
         self.opener = opener
         self.target = target
         self.ends = ends
-        self.has_lost = False
+        self.has_lost_data = False
 
     def reset(self) -> None:
         for end in self.ends:
@@ -58,7 +59,7 @@ class _Connection:
 
 class ProxyNetwork:
     """
-    See `tests.faults.rig.network.Network`.
+    An implementation of `Network` that routes connections through proxies.
 
     Args:
         servers: The Unix socket of each server, by name.
@@ -139,22 +140,22 @@ class ProxyNetwork:
         connection = _Connection(opener, target, (writer, back_writer))
         self._connections.add(connection)
         there, back = self._directions[link], self._directions[target, opener]
-        ways = (
-            asyncio.create_task(self._pass(reader, back_writer, there, connection)),
-            asyncio.create_task(self._pass(back_reader, writer, back, connection)),
+        forwarders = (
+            asyncio.create_task(self._forward(reader, back_writer, there, connection)),
+            asyncio.create_task(self._forward(back_reader, writer, back, connection)),
         )
         try:
             # When one direction ends, close both: ZeroMQ never closes only one.
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(forwarders, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
+            for forwarder in forwarders:
+                forwarder.cancel()
+            await asyncio.gather(*forwarders, return_exceptions=True)
             for end in connection.ends:
                 end.close()
             self._connections.discard(connection)
 
-    async def _pass(
+    async def _forward(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: _Direction, connection: _Connection
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -162,7 +163,7 @@ class ProxyNetwork:
             while data := await reader.read(_CHUNK_BYTES):
                 if not direction.is_open.is_set():
                     direction.kept_bytes += len(data)
-                    connection.has_lost = self._is_cut
+                    connection.has_lost_data = self._is_cut
                     await direction.is_open.wait()
                 rate = direction.rate_bytes_per_second
                 if rate:
@@ -206,12 +207,12 @@ class ProxyNetwork:
             if source in chosen:
                 direction.rate_bytes_per_second = max(1, rate_bits_per_second // 8)
 
-    async def heal(self) -> Seen:
+    async def heal(self) -> AffectedTraffic:
         count, self._count = self._count, 0
         if self._is_cut:
-            # Data was lost, so the connection cannot go on.
+            # A connection that has lost data cannot continue.
             for connection in list(self._connections):
-                if connection.has_lost:
+                if connection.has_lost_data:
                     connection.reset()
         self._is_cut = False
         for direction in self._directions.values():
@@ -220,11 +221,11 @@ class ProxyNetwork:
             direction.rate_bytes_per_second = 0
             direction.free_at = 0.0
             direction.is_open.set()
-        return Seen(count, self._unit)
+        return AffectedTraffic(count, self._unit)
 
 
 class DirectNetwork(ProxyNetwork):
-    """No proxies, and so no faults. It is for shards, as each of them has a port of its own."""
+    """A network without proxies or faults. Sharded runs use it, because each shard listens on its own port."""
 
     def __init__(self, members: Sequence[str], shards: int) -> None:
         super().__init__([], [])

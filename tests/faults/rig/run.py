@@ -1,4 +1,4 @@
-"""One run: start all processes, apply faults, heal them, and check all guarantees."""
+"""The phases of a run: start the processes, apply and heal faults, and check the guarantees."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ QUIET_SECONDS: Final = (0.2, 0.8)
 FIRST_ROUND_SECONDS_MAX: Final = 240.0
 MORE_ROUNDS_MAX: Final = 6
 PROGRESS_SECONDS_MAX: Final = 30.0
-PROGRESS_LEAST: Final = 5
+PROGRESS_OPERATIONS_MIN: Final = 5
 NO_EFFECT: Final = "no-effect"
 NO_FSYNC: Final = "no-fsync"
-OWN_SABOTAGES: Final = (NO_EFFECT, NO_FSYNC)
-"""Defects for tests of the run itself: network faults or fsync that do nothing."""
+RIG_SABOTAGES: Final = (NO_EFFECT, NO_FSYNC)
+"""Defects planted in the rig's environment: network faults that do nothing, and an fsync that does nothing."""
 
-SABOTAGES: Final = ("lost-write", "stale-read", "two-holders", "fork-keeps-chunk", *OWN_SABOTAGES)
-"""All defects that the checks must find. The first ones are those of applications."""
+SABOTAGES: Final = ("lost-write", "stale-read", "two-holders", "fork-keeps-chunk", *RIG_SABOTAGES)
+"""All defects that can be planted to test the rig's checks. The workloads implement those not in `RIG_SABOTAGES`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Settings of a run. `faults` must be supported by this machine. `sabotage` is for tests of the run itself."""
+    """The settings of a run. This machine must support all `faults`. `sabotage` plants defects to test the rig."""
 
     workload: str
     members: int
@@ -93,10 +93,10 @@ class Outcome:
 
 async def run(settings: Settings, workspace: Workspace) -> Outcome:
     """
-    Run once in the workspace. The evidence stays there until the caller removes it.
+    Perform one run. Its evidence stays in the workspace until the caller removes it.
 
     Raises:
-        CommandError: The machine failed, not coordlib.
+        CommandError: A system command failed, which indicates a problem with the machine rather than with coordlib.
     """
     began = monotonic()
     outcome = Outcome(effects={name: [] for name in settings.faults})
@@ -108,9 +108,9 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
         async def under_faults() -> None:
             await fleet.start()
             await fleet.load()
-            await _check_progress(fleet)  # from now on, a fault can destroy something
+            await _check_progress(fleet)  # make sure that there is data for a fault to destroy
             await _apply_faults(settings, fleet, rng, outcome)
-            if NO_FSYNC not in settings.sabotage:  # that cluster has lost its identity, so clients refuse it
+            if NO_FSYNC not in settings.sabotage:  # without fsync, the cluster loses its identity and clients reject it
                 await _check_progress(fleet)
             await fleet.unload()
 
@@ -178,7 +178,7 @@ async def _fleet(
         clients,
         shims,
         rng=random.Random(rng.randrange(1 << 62)),
-        sabotage=[how for how in settings.sabotage if how not in OWN_SABOTAGES],
+        sabotage=[how for how in settings.sabotage if how not in RIG_SABOTAGES],
         etcd=EtcdCluster(directory=str(directory)) if settings.has_etcd else None,
         workload=settings.workload,
         shards=settings.shards,
@@ -214,14 +214,14 @@ async def _apply_faults(settings: Settings, fleet: Fleet, rng: random.Random, ou
     }
     deadline = monotonic() + settings.seconds
     tasks = [
-        asyncio.create_task(_apply_in_turn(faults, nemesis, deadline, outcome))
+        asyncio.create_task(_apply_one_by_one(faults, nemesis, deadline, outcome))
         for group, nemesis in nemeses.items()
         if (faults := [FAULTS[name] for name in settings.faults if FAULTS[name].group == group])
     ]
     try:
         await asyncio.gather(*tasks)
     finally:
-        # If one fails, stop the other before the processes end.
+        # If one group of faults fails, cancel the other before the processes are stopped.
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -229,12 +229,12 @@ async def _apply_faults(settings: Settings, fleet: Fleet, rng: random.Random, ou
         await asyncio.sleep(left)
 
 
-async def _apply_in_turn(faults: Sequence[Fault], nemesis: Nemesis, deadline: float, outcome: Outcome) -> None:
+async def _apply_one_by_one(faults: Sequence[Fault], nemesis: Nemesis, deadline: float, outcome: Outcome) -> None:
     """
-    Apply all faults one after another, each at least once. Repeat in a new order until the deadline.
+    Apply each fault at least once, then repeat them in random order until the deadline.
 
-    A fault can miss: a slow link delays nothing while its host is down. So then repeat those that have had no effect
-    yet.
+    A fault can have no effect: a slow link, for example, delays nothing while its host is down. Faults that have had no
+    effect by the deadline therefore get a few more attempts.
     """
 
     async def apply_round(faults: Sequence[Fault], until: float) -> None:
@@ -253,10 +253,10 @@ async def _apply_in_turn(faults: Sequence[Fault], nemesis: Nemesis, deadline: fl
 
 async def _check_progress(fleet: Fleet) -> None:
     """
-    Set the clocks right, and wait until all threads of all processes make progress.
+    Reset the wall clocks, and wait until every workload thread in every process has made progress.
 
     Raises:
-        LivenessError: A process does not.
+        LivenessError: A process made no progress in time.
     """
     for shim in fleet.shims.values():
         shim.set("wall_shift_ns", 0)
@@ -264,16 +264,16 @@ async def _check_progress(fleet: Fleet) -> None:
     deadline = monotonic() + PROGRESS_SECONDS_MAX
     while True:
         after = await fleet.progress()
-        stuck = [name for name, done in after.items() if done < before[name] + PROGRESS_LEAST]
+        stuck = [name for name, done in after.items() if done < before[name] + PROGRESS_OPERATIONS_MIN]
         if not stuck:
             return
         if monotonic() > deadline:
-            raise LivenessError(f"there is no fault, but {', '.join(stuck)} make no progress: {before}, {after}")
+            raise LivenessError(f"no fault is active, but {', '.join(stuck)} made no progress: {before}, {after}")
         await asyncio.sleep(0.1)
 
 
 def _errors_in_logs(logs: Path) -> list[str]:
-    """Return log lines that no fault explains."""
+    """Return up to 20 log lines that indicate a bug rather than an injected fault."""
     found = []
     for path in sorted(logs.glob("*.log")):
         for line in path.read_text("utf-8", "replace").splitlines():

@@ -1,8 +1,8 @@
-/* Replaces functions of libc by LD_PRELOAD: fsync and fdatasync that fail or are slow, and a shifted wall clock.
+/* An LD_PRELOAD library that makes fsync and fdatasync fail or run slowly, and shifts the wall clock.
  *
- * NEMESIS_SHIM names a file that is mapped into memory and read at each call. Another process that maps it can change
- * the behaviour, and read the counters. The layout is `_LAYOUT` in shim.py. Only CLOCK_REALTIME is shifted, not the clocks
- * that measure durations.
+ * NEMESIS_SHIM names a control file, which is mapped into memory and consulted on every call. The rig maps the same
+ * file to change the behaviour and read the counters. `struct control` must match `_FIELDS` in shim.py. Only the
+ * real-time clocks are shifted; the monotonic clocks are not.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -19,15 +19,15 @@
 
 struct control {
     int64_t wall_shift_ns; /* added to the wall clock */
-    int64_t sync_delay_ns; /* sleep before each sync */
-    int64_t sync_errno;    /* error of each sync; 0: none; -1: report success without syncing */
-    int64_t wall_reads;    /* number of shifted readings */
+    int64_t sync_delay_ns; /* how long to sleep before each sync */
+    int64_t sync_errno;    /* errno with which syncs fail; 0 to sync normally, -1 to fake success */
+    int64_t wall_reads;    /* number of clock readings that were shifted */
     int64_t syncs_slowed;
     int64_t syncs_failed;
 };
 
-static struct control nothing;
-static struct control *control = &nothing;
+static struct control no_faults;
+static struct control *control = &no_faults;
 
 __attribute__((constructor)) static void map_control(void)
 {
@@ -67,12 +67,12 @@ int fdatasync(int fd) { return sync_with(fd, SYS_fdatasync); }
 
 static void shift(struct timespec *at)
 {
-    int64_t by = __atomic_load_n(&control->wall_shift_ns, __ATOMIC_SEQ_CST);
-    if (by == 0)
+    int64_t shift_ns = __atomic_load_n(&control->wall_shift_ns, __ATOMIC_SEQ_CST);
+    if (shift_ns == 0)
         return;
-    int64_t whole = (int64_t)at->tv_sec * 1000000000 + at->tv_nsec + by;
-    at->tv_sec = whole / 1000000000;
-    at->tv_nsec = whole % 1000000000;
+    int64_t total_ns = (int64_t)at->tv_sec * 1000000000 + at->tv_nsec + shift_ns;
+    at->tv_sec = total_ns / 1000000000;
+    at->tv_nsec = total_ns % 1000000000;
     __atomic_fetch_add(&control->wall_reads, 1, __ATOMIC_SEQ_CST);
 }
 

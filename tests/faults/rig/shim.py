@@ -1,7 +1,8 @@
-"""Build and control the library in front of libc (shim.c).
+"""
+Build and control the LD_PRELOAD library in shim.c. This requires a C compiler.
 
-It is loaded into each application, and into the member that inherits its environment. While they run, this module can
-make their fsync calls fail, or shift their wall clock. Needs a C compiler.
+The library is loaded into each application, and into the member that inherits its environment. Through it, the rig can
+make fsync fail or run slowly, and shift the wall clock, while those processes are running.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class ShimError(Exception):
 
 def build(directory: Path) -> Path:
     """
-    Compile the library into a directory. Returns its path.
+    Compile shim.c into `directory`, and return the path of the shared library.
 
     Raises:
         ShimError: There is no compiler, or it failed.
@@ -44,7 +45,7 @@ def build(directory: Path) -> Path:
 
 
 class Shim:
-    """Controls the library in one application and its member, also after restarts."""
+    """Controls the preloaded library in one host's application and member. Its settings survive restarts."""
 
     def __init__(self, library: Path, control: Path) -> None:
         self.library = library
@@ -55,7 +56,7 @@ class Shim:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Environment variables for the application."""
+        """The environment variables that load the library into an application."""
         return {"LD_PRELOAD": str(self.library), "NEMESIS_SHIM": str(self.control)}
 
     def get(self, field: str) -> int:

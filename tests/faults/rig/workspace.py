@@ -1,7 +1,8 @@
-"""Resources of a run on this machine, and their removal: a directory, processes, network namespaces, mounts.
+"""
+Track and clean up the system resources of a run: its directory, processes, network namespaces and mounts.
 
-All names of a run begin with its tag, `coordlib-nemesis-PID-STARTED`. So a later run can remove the resources of a
-killed run, and leaves those of a running one alone.
+The names of these resources begin with the run's tag, `coordlib-nemesis-PID-STARTED`. This lets a later run clean up
+after one that was killed, without disturbing one that is still in progress.
 """
 
 from __future__ import annotations
@@ -27,30 +28,30 @@ COMMAND_SECONDS_MAX: Final = 30.0
 
 
 class CommandError(Exception):
-    """A system command failed. The message has the command and its error output."""
+    """A system command failed. The message includes the command and its error output."""
 
 
-async def command(*words: str, given: str | None = None, is_checked: bool = True) -> str:
+async def command(*words: str, stdin: str | None = None, is_checked: bool = True) -> str:
     """
-    Run a system command. Returns its output.
+    Run a system command and return its output.
 
     Raises:
-        CommandError: It failed and `is_checked` is set, or it did not end in time.
+        CommandError: The command timed out, or it failed and `is_checked` is set.
     """
     process = await asyncio.create_subprocess_exec(
         *words,
-        stdin=asyncio.subprocess.DEVNULL if given is None else asyncio.subprocess.PIPE,
+        stdin=asyncio.subprocess.DEVNULL if stdin is None else asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     try:
         out, error = await asyncio.wait_for(
-            process.communicate(None if given is None else given.encode()), COMMAND_SECONDS_MAX
+            process.communicate(None if stdin is None else stdin.encode()), COMMAND_SECONDS_MAX
         )
     except TimeoutError:
         process.kill()
         await process.wait()
-        raise CommandError(f"{' '.join(words)} did not end within {COMMAND_SECONDS_MAX:g} s") from None
+        raise CommandError(f"{' '.join(words)} did not finish within {COMMAND_SECONDS_MAX:g} s") from None
     if process.returncode != 0 and is_checked:
         raise CommandError(f"{' '.join(words)} failed ({process.returncode}): {error.decode().strip()}")
     return out.decode()
@@ -67,9 +68,9 @@ def _started(pid: int) -> str:
 
 def members_in(directory: Path) -> list[int]:
     """
-    Return the processes of the members in or below a directory, also of those that are starting.
+    Return the process ids of all members whose data is under `directory`, including any that are still starting.
 
-    It goes by their titles, as their lock files are unreadable after a power cut.
+    Members are identified by their command lines, because their lock files are unreadable after a power cut.
     """
     title = re.compile(rf"\0coordlib\.node\0member .* in {re.escape(str(directory.absolute()))}[/\0]")
     found = []
@@ -87,10 +88,10 @@ def _is_left_behind(name: str) -> bool:
 
 def use_own_mounts() -> None:
     """
-    Move this process to a new mount namespace, if it has the privilege.
+    Move this process to a new mount namespace, if it has permission to.
 
-    Other processes do not see its mounts. So they cannot keep a filesystem alive after a simulated power failure, and
-    no mount remains after the run. If another process unmounts something, it disappears here, too.
+    Unrelated processes then cannot see its mounts, so they cannot keep a filesystem alive after a simulated power cut,
+    and no mount outlives the run. Unmounts made outside the namespace still propagate into it.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_NEW_MOUNTS) == 0:
@@ -98,7 +99,7 @@ def use_own_mounts() -> None:
 
 
 class Workspace:
-    """The directory of one run. The end of the `with` block removes all resources with its tag."""
+    """The working directory of a run. Leaving the `with` block removes all resources that carry the run's tag."""
 
     def __init__(self, parent: Path) -> None:
         self.tag = f"{PREFIX}-{os.getpid()}-{_started(os.getpid())}"
@@ -114,7 +115,7 @@ class Workspace:
 
 
 def sweep(parent: Path) -> list[str]:
-    """Remove the resources of killed runs. Returns their tags."""
+    """Remove the resources left behind by killed runs, and return the tags of those runs."""
     left = {name: parent / name for name in os.listdir(parent) if _TAG.fullmatch(name)}
     left |= {found[0]: parent / found[0] for name in _namespaces() if (found := _TAG.match(name))}
     for mounted in _mounts():
@@ -133,7 +134,7 @@ def _namespaces() -> list[str]:
 
 
 def _remove(tag: str, directory: Path) -> None:
-    """Remove processes, namespaces, mounts and files. Go on after errors."""
+    """Remove a run's processes, namespaces, mounts and files, ignoring errors."""
     spaces = [space for space in _namespaces() if space.startswith(f"{tag}-")]
     pids = [int(pid) for space in spaces for pid in _run("ip", "netns", "pids", space).split()]
     for pid in (*pids, *members_in(directory)):
@@ -144,7 +145,7 @@ def _remove(tag: str, directory: Path) -> None:
     for mounted in _mounts():
         if not mounted.startswith(f"{directory}/"):
             continue
-        # A killed process may still use it. Then unmount it lazily.
+        # Fall back to a lazy unmount if a killed process is still using the filesystem.
         if subprocess.run(["umount", mounted], capture_output=True, check=False).returncode != 0:
             _run("umount", "-l", mounted)
     for line in _run("losetup", "--list", "--noheadings", "--output", "NAME,BACK-FILE").splitlines():

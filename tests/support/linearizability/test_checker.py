@@ -145,7 +145,6 @@ def test_illegal_histories_are_rejected_and_explained(text: str) -> None:
 
 
 def test_values_compare_as_in_json() -> None:
-    """true is not 1, and lists and objects are compared by content."""
 
     def result(put: Any, get: Any) -> str:
         written = Operation("a", "put", "x", put, None, 0, 1, "ok")

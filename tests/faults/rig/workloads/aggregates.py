@@ -1,9 +1,10 @@
-"""Aggregates: all applications add unique values to the same aggregate, and go on to a new one every few seconds.
+"""
+A workload in which all applications add unique values to one aggregate, switching to a new one every few seconds.
 
-All of them also run a projection, which counts the events of each aggregate in a map.
+Every application also runs a projection that counts each aggregate's events in a map.
 
-The notes are {"id", "values", "began_ns", "ended_ns"} for the state after an update, and {"refused"} for the value of
-an update that has raised a definite error.
+A successful update writes the note {"id", "values", "began_ns", "ended_ns"} with the resulting state. An update that
+raises a definite error writes {"refused"} with the value that it tried to add.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ class Queue(coordlib.Aggregate):
 
     @coordlib.event
     def joined(self, value: str) -> None:
-        self.waiting[f"{len(self.waiting) % 7} {len(self.waiting)} {value}"] = None  # not in the order of keys
+        # The prefix makes the insertion order differ from the sorted order of the keys.
+        self.waiting[f"{len(self.waiting) % 7} {len(self.waiting)} {value}"] = None
 
 
 def _count(event: coordlib.Event, counts: coordlib.Map) -> None:
@@ -42,18 +44,18 @@ def _count(event: coordlib.Event, counts: coordlib.Map) -> None:
 
 def _drop_expected_traceback(record: logging.LogRecord) -> bool:
     """
-    A traceback in the log is a violation.
+    Strip the traceback from the projection's log records about errors that faults are expected to cause.
 
-    The projection logs one for each error, also for those that faults may cause.
+    The rig treats any traceback in a log as a violation.
     """
     error = record.exc_info and record.exc_info[1]
     if getattr(record, "event", "") == "consumer.stuck" and isinstance(error, EXPECTED):
-        record.exc_info = record.exc_text = None  # an earlier filter has already formatted it
+        record.exc_info = record.exc_text = None  # an earlier filter has already formatted the traceback
     return True
 
 
 class Work(base.Work):
-    """A thread that updates, and the projection."""
+    """Runs the projection and one thread that updates aggregates."""
 
     def start(self) -> None:
         logging.getLogger("coordlib").addFilter(_drop_expected_traceback)
@@ -80,7 +82,7 @@ class Work(base.Work):
         self._notes.note(id=id, values=values, began_ns=began_ns, ended_ns=monotonic_ns())
 
     def counts(self) -> dict[str, Any]:
-        """The number of events of each aggregate: in the streams, and in the view once it has caught up."""
+        """Return each aggregate's event count according to its stream and according to the caught-up projection."""
         events = list(self._cluster.events(types=[Queue.joined]))
         if events:
             self._projection.wait(events[-1].position, timeout=CATCH_UP_SECONDS)
@@ -88,12 +90,16 @@ class Work(base.Work):
 
 
 def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
-    """The states of an aggregate are prefixes of one history. It has no value twice, and no refused one."""
+    """
+    Check that all observed states of an aggregate are prefixes of a single history.
+
+    No state may contain a duplicate or refused value, or lack one that was acknowledged before its update began.
+    """
     refused = {note["refused"] for note in notes if "refused" in note}
     states = sorted((note for note in notes if "id" in note), key=lambda note: -len(note["values"]))
     violations = []
     longest: dict[str, list[str]] = {}
-    first_end_ns: dict[str, int] = {}  # of the updates with longer states
+    first_end_ns: dict[str, int] = {}  # when the first update that saw a longer state finished
     for state in states:
         id, values = state["id"], state["values"]
         history = longest.setdefault(id, values)
@@ -108,7 +114,7 @@ def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the workload, and compare the notes of all processes, also of killed ones. The view has each event once."""
+    """Run the workload, check the notes of all processes, and check that each event was projected exactly once."""
     await under_faults()
     verdict = judge(read_notes(fleet.histories))
     found = await fleet.processes[fleet.members[0]].do("counts", timeout_seconds=2 * CATCH_UP_SECONDS)

@@ -1,11 +1,12 @@
-"""The bank: transfers between accounts in two PostgreSQL databases, a service and replicated maps.
+"""
+A workload of bank transfers between accounts in two PostgreSQL databases, a service and replicated maps.
 
-In each store that it touches, a transfer also writes a row with its own number, in the same transaction. So every
-single transfer can be checked later. The sums alone could hide two errors. Each application has tellers, and hosts a
-vault.
+Each application runs teller threads and hosts a vault service. As part of its transaction, a transfer records its
+number in every store that it touches. This lets the rig check each transfer individually, whereas two errors could
+cancel out in the totals.
 
-The notes are {"begin", "stores", "amount"} before a transfer, and {"end", "outcome"} after it: done, aborted or
-unknown.
+A teller writes the note {"begin", "stores", "amount"} before a transfer and {"end", "outcome"} after it. The outcome is
+"done", "aborted" or "unknown".
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from tests.faults.rig.fleet import Fleet
 from tests.faults.rig.workloads import base
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 
-__all__ = ["Vault", "Work", "prove", "query", "run_until_settled", "verify"]
+__all__ = ["Vault", "Work", "judge_transfers", "query", "run_until_settled", "verify"]
 
 ACCOUNTS: Final = 20
 TELLERS: Final = 3
@@ -41,16 +42,16 @@ TIMEOUT_SECONDS: Final = 4.0
 RETRY_SECONDS: Final = 0.5
 SETTLE_SECONDS_MAX: Final = 60.0
 HELD_SECONDS_MAX: Final = 30.0
-"""Longest time that a branch may stay prepared in a running database. See docs/internals/transaction-protocol.md."""
+"""How long a branch may stay prepared in a running database. See docs/internals/transaction-protocol.md."""
 
-_HELD: Final = (
+_LIST_PREPARED: Final = (
     "SELECT gid, database, extract(epoch FROM clock_timestamp() - greatest(prepared, pg_postmaster_start_time())) "
     "FROM pg_prepared_xacts"
 )
 
 
 class Vault:
-    """A service with its accounts in a file. Each line is NUMBER CHANGE, and is synced before a commit returns."""
+    """A service that appends each transfer to a file as "NUMBER CHANGE", and syncs it before the commit returns."""
 
     def __init__(self, cluster: coordlib.Cluster, path: str) -> None:
         self._cluster = cluster
@@ -72,7 +73,7 @@ class Vault:
         return None if line is None else line.encode()
 
     def restore(self, redo: bytes) -> None:
-        """Nothing to reserve, because accounts may be overdrawn."""
+        """Do nothing. Accounts may be overdrawn, so a prepared transfer reserves no funds."""
 
     def commit(self, redo: bytes) -> None:
         number = redo.decode().split()[0]
@@ -87,20 +88,20 @@ class Vault:
 
 
 class Work(base.Work):
-    """The tellers and the vault of one process."""
+    """Runs the teller threads and hosts the vault service of one application."""
 
     pause_seconds = 0.02
     expected = (CoordError, psycopg.Error)
 
     def start(self) -> None:
-        cluster, directory = self._cluster, self._given["home"]
+        cluster, directory = self._cluster, self._settings["home"]
         self._databases: dict[str, PostgreSQL] = {}
         self._numbers = itertools.count(1)
         self._vaults = cluster.service("vault")
         os.makedirs(directory, exist_ok=True)
         cluster.participant("vault", directory=directory)(Vault(cluster, os.path.join(directory, "vault")))
         cluster.host_services(wait=False)
-        for name, dsn in self._given["dsns"].items():
+        for name, dsn in self._settings["dsns"].items():
             self._databases[name] = cluster.resource(PostgreSQL(name, dsn, is_durable=False, connect_timeout=3))
         for rng in map(self._rng, range(TELLERS)):
             self._repeat(partial(self._transfer, rng), rng)
@@ -115,7 +116,7 @@ class Work(base.Work):
                 for store, change in zip(stores, (-amount, amount), strict=True):
                     self._book(tx, store, rng.randrange(ACCOUNTS), change, number)
             outcome = "done"
-        except (TransactionAborted, DefiniteError, psycopg.Error):  # the driver raises only in the block
+        except (TransactionAborted, DefiniteError, psycopg.Error):  # driver errors can only occur before the commit
             outcome = "aborted"
             raise
         finally:
@@ -138,12 +139,12 @@ class Work(base.Work):
 # -- the check ---------------------------------------------------------------------------------------------
 
 
-def prove(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Mapping[str, int]]) -> Verdict:
+def judge_transfers(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Mapping[str, int]]) -> Verdict:
     """
-    Check every transfer.
+    Check that every transfer was atomic and matches the outcome reported to its teller.
 
     Args:
-        stores: For each store, the change of every transfer that is in it, by number.
+        stores: For each store, a mapping from transfer number to the amount recorded there.
     """
     violations: list[str] = []
     counts: Counter[str] = Counter()
@@ -156,7 +157,7 @@ def prove(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Mapping[str, 
             outcomes[one["end"]] = one["outcome"]
     for number, (source, target, amount) in begun.items():
         found = {store: rows[number] for store, rows in stores.items() if number in rows}
-        outcome = outcomes.get(number, "of killed tellers")
+        outcome = outcomes.get(number, "interrupted by a kill")
         counts["transfers"] += 1
         counts[outcome] += 1
         is_done = found == {source: -amount, target: amount}
@@ -182,8 +183,8 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
         await query(server, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL)")
         await query(server, f"INSERT INTO accounts SELECT i, 0 FROM generate_series(0, {ACCOUNTS - 1}) i")
     settled = await run_until_settled(fleet, under_faults, HELD_SECONDS_MAX)
-    stores, balances = await _books(fleet)
-    verdict = prove(read_notes(fleet.histories), stores)
+    stores, balances = await _read_stores(fleet)
+    verdict = judge_transfers(read_notes(fleet.histories), stores)
     for name, balance in balances.items():
         if balance != (moved := sum(stores[name].values())):
             verdict.violations.append(f"{name}: accounts sum to {balance}, transfers to {moved}")
@@ -200,7 +201,8 @@ async def run_until_settled(
     Run the workload, and wait until no branch is in doubt. Check how long branches stay prepared.
 
     Args:
-        seconds_up: For how long the service of a database has run. The time before does not count.
+        seconds_up: Returns the uptime of the service that owns a database. Time that a branch spent prepared before
+            that service started is not counted.
     """
     held: dict[str, float] = {}
     watch = asyncio.create_task(_watch_branches(fleet, held, seconds_up))
@@ -228,16 +230,16 @@ async def query(server: PostgreSQLServer, statement: str, database: str = "postg
 
 
 async def _watch_branches(fleet: Fleet, held: dict[str, float], seconds_up: Callable[[str], float]) -> None:
-    """Record how long branches have been prepared, until this is cancelled."""
+    """Keep recording in `held` how long each branch has been prepared, until cancelled."""
     down_at = dict.fromkeys(fleet.databases, 0.0)
     while True:
         for name, server in fleet.databases.items():
             try:
-                for gid, database, age in await query(server, _HELD):
+                for gid, database, age in await query(server, _LIST_PREPARED):
                     branch = f"{gid} in {name}/{database}"
                     seconds = min(float(age), monotonic() - down_at[name], seconds_up(database))
                     held[branch] = max(seconds, held.get(branch, 0))
-            except psycopg.OperationalError:  # the server was killed, or still replays its log
+            except psycopg.OperationalError:  # the server was killed, or is still replaying its log
                 down_at[name] = monotonic()
         await asyncio.sleep(RETRY_SECONDS)
 
@@ -245,15 +247,15 @@ async def _watch_branches(fleet: Fleet, held: dict[str, float], seconds_up: Call
 async def _in_doubt(fleet: Fleet) -> list[str]:
     left: list[str] = []
     for name, server in fleet.databases.items():
-        left += [f"{name}: {gid} is prepared" for gid, _, _ in await query(server, _HELD)]
+        left += [f"{name}: {gid} is prepared" for gid, _, _ in await query(server, _LIST_PREPARED)]
     for name in fleet.members:
         if pending := (await fleet.processes[name].do("stats"))["transactions"]["pending"]:
             left.append(f"{name} has {pending} transactions pending")
     return left
 
 
-async def _books(fleet: Fleet) -> tuple[dict[str, dict[str, int]], dict[str, int]]:
-    """Return the transfers in each store, and the sum of the accounts in each store that has any."""
+async def _read_stores(fleet: Fleet) -> tuple[dict[str, dict[str, int]], dict[str, int]]:
+    """Return the transfers recorded in each store, and the total balance of each store that has accounts."""
     member = fleet.processes[fleet.members[0]]
     stores = {"map": await member.do("items", name="transfers", timeout_seconds=120), "vault": {}}
     balances = {"map": sum((await member.do("items", name="balances")).values())}
@@ -262,5 +264,6 @@ async def _books(fleet: Fleet) -> tuple[dict[str, dict[str, int]], dict[str, int
         ((balances[name],),) = await query(server, "SELECT sum(balance) FROM accounts")
     for path in fleet.directory.glob("home-*/vault"):
         for number, change in map(str.split, path.read_text().splitlines()):
-            stores["vault"][number] = stores["vault"].get(number, 0) + int(change)  # a duplicate makes it wrong
+            # Add the amounts up, so that a duplicate shows as a wrong amount.
+            stores["vault"][number] = stores["vault"].get(number, 0) + int(change)
     return stores, balances

@@ -1,4 +1,4 @@
-"""What all workloads share: threads that repeat operations, their notes, and the result of a check."""
+"""The parts shared by all workloads: worker threads, the notes that they write, and the result of a check."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ ERROR_PAUSE_SECONDS: Final = 0.03
 JOIN_SECONDS: Final = 15.0
 
 UnderFaults: TypeAlias = Callable[[], Awaitable[None]]
-"""Starts the processes and their work, applies and heals the faults, and ends the work. The processes stay."""
+"""A function that starts the processes and runs the workload under faults. It leaves the processes running."""
 
 
 @dataclass
 class Verdict:
-    """All violations, and the numbers of checked items."""
+    """The violations that a check found, and counts of what it examined."""
 
     violations: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
 
 
 class Notes:
-    """A file of JSON lines. Each line is one write, so a killed process leaves whole lines."""
+    """A file of JSON lines. Each note is a single write, so a killed process leaves no partial line."""
 
     def __init__(self, path: str) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -43,43 +43,47 @@ class Notes:
 
 
 def read_notes(directory: Path) -> list[dict[str, Any]]:
-    """Return the notes of all processes. Those of each are in order."""
+    """Return the notes of all processes, keeping each process's notes in the order written."""
     paths = sorted(directory.glob("*.notes"))
     return [json.loads(line) for path in paths for line in path.read_text("utf-8").splitlines()]
 
 
 class Work:
     """
-    The threads of one application, which work until `stop`.
+    The workload threads of one application, which run until `stop` is called.
 
     Args:
-        given: The settings of the process; see `Fleet._settings`.
-        on_fatal: Called in a working thread when the handle has stopped for good.
+        settings: The settings of the process; see `Fleet._settings`.
+        on_fatal: Called on a workload thread when an operation raises a `FatalError`.
     """
 
     pause_seconds = 0.04
-    """Mean pause of a thread between two operations."""
+    """The average time that a thread sleeps between operations."""
 
     expected: tuple[type[Exception], ...] = (CoordError,)
-    """Errors that faults may cause. Any other one leaves a traceback in the log, which is a violation."""
+    """Errors that faults may cause. Any other error leaves a traceback in the log, which is a violation."""
 
     def __init__(
-        self, cluster: coordlib.Cluster, given: dict[str, Any], on_fatal: Callable[[FatalError], None]
+        self, cluster: coordlib.Cluster, settings: dict[str, Any], on_fatal: Callable[[FatalError], None]
     ) -> None:
         self._cluster = cluster
-        self._given = given
-        self._name: str = given["incarnation"]
-        self._sabotage: list[str] = given["sabotage"]
+        self._settings = settings
+        self._name: str = settings["incarnation"]
+        self._sabotage: list[str] = settings["sabotage"]
         self._notes = Notes(self._path("notes"))
         self._on_fatal = on_fatal
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
         self.errors: Counter[str] = Counter()
-        self._done: list[int] = []  # by thread
+        self._done: list[int] = []  # the number of successful operations of each thread
 
     @property
     def done(self) -> int:
-        """How many operations the slowest thread has done. A sum would rise without a quorum, by eventual writes."""
+        """
+        The number of operations that the slowest thread has completed.
+
+        The total would be a poor measure of progress, because writes to eventual maps succeed even without a quorum.
+        """
         return min(self._done)
 
     def start(self) -> None:
@@ -87,22 +91,22 @@ class Work:
         raise NotImplementedError
 
     def begin_stop(self) -> None:
-        """Let all threads stop after their current operation."""
+        """Ask all threads to stop after their current operation."""
         self._stopping.set()
 
     def stop(self) -> list[str]:
-        """Wait for the end of all threads. Returns the names of those that did not end."""
+        """Stop all threads, and return the names of any that did not finish in time."""
         self.begin_stop()
         for thread in self._threads:
             thread.join(JOIN_SECONDS)
         return [thread.name for thread in self._threads if thread.is_alive()]
 
     def _path(self, suffix: str) -> str:
-        """Return the path of a file of this process, among the evidence."""
-        return os.path.join(self._given["histories"], f"{self._name}.{suffix}")
+        """Return the path of this process's file with the extension `suffix` in the histories directory."""
+        return os.path.join(self._settings["histories"], f"{self._name}.{suffix}")
 
     def _rng(self, number: int) -> random.Random:
-        return random.Random(f"{self._given['seed']}.{number}")
+        return random.Random(f"{self._settings['seed']}.{number}")
 
     def _spawn(self, target: Callable[[], None]) -> None:
         thread = threading.Thread(target=target, name=f"work-{len(self._threads)}", daemon=True)

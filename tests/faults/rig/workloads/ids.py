@@ -1,8 +1,9 @@
-"""Ids: each application mints single ids and blocks all the time, and no id may be minted twice.
+"""
+A workload in which every application keeps minting ids, singly and in blocks. No id may be minted twice.
 
-There are few worker numbers and short windows, so numbers pass from one process to the next. Each process writes its
-ids to a file, 8 bytes each, in the order of minting. The ids in a file must rise, and ranges of the same worker must
-not overlap. This check is exact and needs little memory.
+Worker numbers are scarce and windows are short, so that worker numbers pass from one process to another. Each process
+writes its ids to a file in the order minted, as 8 bytes each. The ids in a file must increase, and ranges with the same
+worker number must not overlap. This check is exact and needs little memory.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ CHUNK: Final = 1 << 14
 
 
 def _worker_bits(hosts: int) -> int:
-    """Few more worker numbers than processes, so that numbers must be reused."""
+    """Return a bit count that allows only a few more worker numbers than hosts, so that they must be reused."""
     return (hosts + 1).bit_length()
 
 
@@ -46,19 +47,21 @@ def _append(path: str, ids: array[int]) -> None:
 
 
 class Work(base.Work):
-    """A thread that mints."""
+    """Runs one thread that mints ids."""
 
     pause_seconds = 0.015
 
     def start(self) -> None:
-        layout = Layout(time_bits=41, sequence_bits=12, worker_bits=_worker_bits(self._given["hosts"]), name="hunted")
+        layout = Layout(
+            time_bits=41, sequence_bits=12, worker_bits=_worker_bits(self._settings["hosts"]), name="hunted"
+        )
         self._ids = self._cluster.ids("hunted", layout=layout, window=WINDOW_SECONDS)
         self._forks = 0
         rng = self._rng(0)
         self._repeat(partial(self._mint, rng), rng)
 
     def _mint(self, rng: random.Random) -> None:
-        """Mint some single ids, or a block. Ids minted before an error are written as well."""
+        """Mint a batch of ids, singly or as a block, and record them even if an error interrupts the batch."""
         count, batch = rng.randint(1, BATCH_MAX), array("q")
         try:
             batch.extend(islice(iter(self._ids.mint, -1), count) if rng.random() < 0.5 else self._ids.mint_many(count))
@@ -66,12 +69,12 @@ class Work(base.Work):
             _append(self._path("ids"), batch)
 
     def fork(self) -> int:
-        """Fork a client while it mints. Return the exit code of the child."""
+        """Fork while another thread is minting ids, and return the child's exit code."""
         self._forks += 1
         path = self._path(f"child-{self._forks}.ids")
         if "fork-keeps-chunk" in self._sabotage:
-            # Both use the ids that the parent had reserved. With only the lease in common, the scheduler would decide
-            # whether they ever mint in the same millisecond.
+            # Record the same reserved ids for both parent and child. If they merely shared a lease, a duplicate would
+            # depend on their being scheduled in the same millisecond.
             reserved = array("q", self._ids.mint_many(100))
             _append(self._path(f"parent-{self._forks}.ids"), reserved)
             _append(path, reserved)
@@ -101,8 +104,8 @@ class Work(base.Work):
 # -- the check ---------------------------------------------------------------------------------------------
 
 
-class _Counted:
-    """The number of ids, and the violations."""
+class _Tally:
+    """A running count of the ids read, and the violations found so far."""
 
     def __init__(self) -> None:
         self.ids = 0
@@ -113,64 +116,66 @@ class _Counted:
             self.violations.append(text)
 
 
-def _ranges(path: Path, place: int, step: int, counted: _Counted) -> Iterator[tuple[int, int, int]]:
-    """Yield (first, last, place) of each range of consecutive ids in a file. Ids that do not rise are violations."""
+def _ranges(path: Path, file_index: int, step: int, tally: _Tally) -> Iterator[tuple[int, int, int]]:
+    """Yield (first, last, file_index) for each run of consecutive ids in a file, and report ids out of order."""
     first = last = -1
     with path.open("rb") as file:
         while data := file.read(CHUNK * 8):
-            ids = array("q", data[: len(data) // 8 * 8])  # the last one may be incomplete after a kill
+            ids = array("q", data[: len(data) // 8 * 8])  # a killed process may leave a partial id at the end
             if not ids:
                 break
-            counted.ids += len(ids)
+            tally.ids += len(ids)
             if last < 0:
                 first = ids[0]
             elif ids[0] - last != step:
-                yield first, last, place
+                yield first, last, file_index
                 if ids[0] <= last:
-                    counted.violation(f"{path.name}: {ids[0]} comes after {last}")
+                    tally.violation(f"{path.name}: {ids[0]} comes after {last}")
                 first = ids[0]
             gaps = enumerate(map(sub, islice(ids, 1, None), ids), 1)
             for index in [index for index, gap in gaps if gap != step]:
-                yield first, ids[index - 1], place
+                yield first, ids[index - 1], file_index
                 if ids[index] <= ids[index - 1]:
-                    counted.violation(f"{path.name}: {ids[index]} comes after {ids[index - 1]}")
+                    tally.violation(f"{path.name}: {ids[index]} comes after {ids[index - 1]}")
                 first = ids[index]
             last = ids[-1]
     if last >= 0:
-        yield first, last, place
+        yield first, last, file_index
 
 
 def compare(paths: Sequence[Path], worker_bits: int) -> tuple[int, int, list[str]]:
     """
-    Compare every id in these files with all others. The layout's worker must be lowest.
+    Check that the ids in `paths` are unique, keeping only one chunk of each file in memory.
 
-    Needs memory only for a few thousand ids of each file.
+    The worker number must occupy the lowest bits of an id.
 
     Returns: The number of ids, the number of times that a worker number passed from one file to another, and
         the violations.
     """
-    counted = _Counted()
+    tally = _Tally()
     step, mask = 1 << worker_bits, (1 << worker_bits) - 1
-    # The ranges of each file rise. After merging by their first ids, two ranges of one worker overlap if the
-    # later one begins before the end of an earlier one.
+    # Each file's ranges are in increasing order, so they can be merged by first id. Two ranges with the same worker
+    # number then overlap if the later one begins before the earlier one ends.
     ends: dict[int, tuple[int, int]] = {}
-    passed_on = 0
-    for first, last, place in heapq.merge(*(_ranges(path, place, step, counted) for place, path in enumerate(paths))):
-        end, before = ends.get(first & mask, (-1, place))
+    handovers = 0
+    for first, last, file_index in heapq.merge(
+        *(_ranges(path, file_index, step, tally) for file_index, path in enumerate(paths))
+    ):
+        end, before = ends.get(first & mask, (-1, file_index))
         if first <= end:
-            counted.violation(
-                f"{first} to {min(end, last)}: minted by {paths[before].name} and again by {paths[place].name}"
+            tally.violation(
+                f"{first} to {min(end, last)}: minted by {paths[before].name} and again by {paths[file_index].name}"
             )
-        passed_on += before != place
-        ends[first & mask] = max((end, before), (last, place))
-    return counted.ids, passed_on, counted.violations
+        handovers += before != file_index
+        ends[first & mask] = max((end, before), (last, file_index))
+    return tally.ids, handovers, tally.violations
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the workload, and compare the ids of all processes, also of killed ones."""
+    """Run the workload, and check the ids of all processes, including those that were killed."""
     await under_faults()
     paths = sorted(fleet.histories.glob("*.ids"))
-    count, passed_on, violations = compare(paths, _worker_bits(len(fleet.processes)))
-    if not passed_on:
+    count, handovers, violations = compare(paths, _worker_bits(len(fleet.processes)))
+    if not handovers:
         violations.append("no worker number has passed to another process, so the run proves too little")
-    return Verdict(violations, {"ids": count, "processes": len(paths), "workers passed on": passed_on})
+    return Verdict(violations, {"ids": count, "processes": len(paths), "worker numbers reused": handovers})

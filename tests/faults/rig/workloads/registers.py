@@ -1,4 +1,5 @@
-"""The work of the applications: threads that use maps and locks, and record each operation in a history.
+"""
+The default workload, whose threads use maps and locks and record each operation in a history.
 
 Each shared key is used for only one or two seconds, so that its history is short enough to check. All processes choose
 the key by CLOCK_MONOTONIC, which they share.
@@ -8,14 +9,18 @@ the key by CLOCK_MONOTONIC, which they share.
     own         put on the thread's own key; the key's version counts the executions
     unique      put on a key that is written once; at the end each member must have it
     locks       acquire, a guarded put, release; with the times for which the lock was certainly held
-    visits      adds to an eventual counter, also without a quorum
+    visits      adds to an eventual counter, even without a quorum
 
 One more thread watches the keys of `unique`.
 
-A second file has the notes, as JSON lines: {"lock", "token", "from_ns", "to_ns"} for a time in which the lock was held,
-{"lock", "token", "revision"} for a guarded write, {"watch", "since"} for the begin of a watch, and {"watch",
-"revision", "key"} for a change that it returned, {"visits", "begun"} before an add, and {"visits", "safe"} when all
-adds so far are on a disk.
+Each process also writes these notes to a second file:
+
+    {"lock", "token", "from_ns", "to_ns"}   an interval during which a lock was held
+    {"lock", "token", "revision"}           a guarded write
+    {"watch", "since"}                      the start of a watch
+    {"watch", "revision", "key"}            a change that the watch returned
+    {"visits", "begun"}                     an add is about to be made
+    {"visits", "safe"}                      all adds so far have reached a disk
 """
 
 from __future__ import annotations
@@ -41,7 +46,8 @@ T = TypeVar("T")
 REGISTERS: Final = "registers"
 OWN: Final = "own"
 UNIQUE: Final = "unique"
-GUARDED: Final = "guarded{0}"  # in the shard of the locks; with four shards, each has one of `MAPS`
+# The tag puts this map on the same shard as the locks. With four shards, each shard holds one of `MAPS`.
+GUARDED: Final = "guarded{0}"
 VISITS: Final = "visits"  # an eventual map
 MAPS: Final = (REGISTERS, OWN, UNIQUE, GUARDED)
 
@@ -56,7 +62,7 @@ SAVED_SECONDS: Final = 1.5  # several times as long as a member needs to write i
 
 
 class Work(base.Work):
-    """A thread for each kind of operation, or two."""
+    """Runs one or two threads for each kind of operation."""
 
     def start(self) -> None:
         cluster = self._cluster
@@ -79,7 +85,7 @@ class Work(base.Work):
             self._watch.close()
 
     def _follow(self) -> None:
-        """Watch from the start to the end. A fatal error is for the other threads."""
+        """Record every change to `unique` until the workload stops. The other threads report fatal errors."""
         note, name = self._notes.note, f"{self._name}.watch"
         with suppress(ClusterClosed, FatalError):
             while self._watch is None and not self._stopping.wait(ERROR_PAUSE_SECONDS):
@@ -93,7 +99,7 @@ class Work(base.Work):
 
 
 class _Worker:
-    """One thread: one client of the history."""
+    """A workload thread, which appears as one client in the history."""
 
     def __init__(self, work: Work, client: str, rng: random.Random) -> None:
         self._work = work
@@ -102,10 +108,10 @@ class _Worker:
         self._count = 0
 
     def work(self) -> None:
-        """Do one operation, or a few. Errors of coordlib are raised."""
+        """Perform one or a few operations, letting coordlib's errors propagate."""
         raise NotImplementedError
 
-    def note(
+    def record(
         self, op: str, key: str, given: Any, do: Callable[[], T], output: Callable[[T], Any] = lambda _: None
     ) -> T:
         """Run an operation, and record it in the history."""
@@ -140,24 +146,24 @@ class _Registers(_Worker):
         registers = self._work._registers
         key = _shared_key("register", REGISTER_KEYS, self.rng)
         name = f"{REGISTERS}/{key}"
-        turn = self.rng.random()
+        draw = self.rng.random()
         value = self.next_value()
         if self.is_sabotaged("stale-read", 5):
             # Two puts, then a get that returns the first value.
-            self.note("put", name, value, lambda: registers.put(key, value))
+            self.record("put", name, value, lambda: registers.put(key, value))
             later = self.next_value()
-            self.note("put", name, later, lambda: registers.put(key, later))
-            self.note("get", name, None, lambda: value, lambda found: found)
-        elif turn < 0.35:
-            found = self.note("get", name, None, lambda: registers.get(key), lambda found: found)
+            self.record("put", name, later, lambda: registers.put(key, later))
+            self.record("get", name, None, lambda: value, lambda found: found)
+        elif draw < 0.35:
+            found = self.record("get", name, None, lambda: registers.get(key), lambda found: found)
             self._last_seen = (key, found)
-        elif turn < 0.65:
-            self.note("put", name, value, lambda: registers.put(key, value))
+        elif draw < 0.65:
+            self.record("put", name, value, lambda: registers.put(key, value))
             self._last_seen = (key, value)
-        elif turn < 0.9:
+        elif draw < 0.9:
             expected = self._last_seen[1] if self._last_seen[0] == key else None
             before = coordlib.ABSENT if expected is None else expected
-            swapped = self.note(
+            swapped = self.record(
                 "cas",
                 name,
                 [expected, value],
@@ -167,7 +173,7 @@ class _Registers(_Worker):
             if swapped:
                 self._last_seen = (key, value)
         else:
-            self.note("delete", name, None, lambda: registers.delete(key), lambda was_there: was_there)
+            self.record("delete", name, None, lambda: registers.delete(key), lambda was_there: was_there)
             self._last_seen = (key, None)
 
 
@@ -176,10 +182,10 @@ class _Counters(_Worker):
         registers = self._work._registers
         key = _shared_key("counter", COUNTER_KEYS, self.rng)
         name = f"{REGISTERS}/{key}"
-        found = self.note("get", name, None, lambda: registers.get(key), lambda found: found)
+        found = self.record("get", name, None, lambda: registers.get(key), lambda found: found)
         before = coordlib.ABSENT if found is None else found
         after = (found or 0) + 1
-        self.note(
+        self.record(
             "cas", name, [found, after], lambda: registers.compare_and_set(key, before, after), lambda swapped: swapped
         )
 
@@ -187,21 +193,21 @@ class _Counters(_Worker):
 class _Own(_Worker):
     def work(self) -> None:
         value = self.next_value()
-        self.note("put", f"{OWN}/{self.client}", value, lambda: self._work._own.put(self.client, value))
+        self.record("put", f"{OWN}/{self.client}", value, lambda: self._work._own.put(self.client, value))
 
 
 class _Unique(_Worker):
     def work(self) -> None:
         value = self.next_value()
         unique = self._work._unique
-        is_hidden = self.is_sabotaged("lost-write", 5)
-        self.note("put", f"{UNIQUE}/{value}", self._count, lambda: is_hidden or unique.put(value, self._count))
+        is_skipped = self.is_sabotaged("lost-write", 5)
+        self.record("put", f"{UNIQUE}/{value}", self._count, lambda: is_skipped or unique.put(value, self._count))
 
 
 class _Locks(_Worker):
     def work(self) -> None:
         name = f"lock-{monotonic_ns() // LOCK_LIFE_NS}-{self.rng.randrange(LOCKS)}{{0}}"
-        # Without callbacks: the checks use only the grant's own answers.
+        # No callbacks are needed, because the checks rely only on what the grant itself reports.
         lock = self._work._cluster.lock(name)
         grant = self._acquire(lock, self.rng.choice((0, 0.2, 1.0, 4.0)))
         if grant is None:
@@ -209,22 +215,26 @@ class _Locks(_Worker):
         try:
             self._hold(name, grant)
         finally:
-            # A lost lock may stay taken, until the cluster ends the session. So that release has no known outcome.
+            # A lost lock may remain held until the cluster expires the session, so the outcome of releasing it is
+            # unknown.
             with suppress(coordlib.LockLost):
                 if self.rng.random() < 0.5:
-                    lock.release()  # for the history, this is a grant that expires
+                    lock.release()  # not recorded, so the checker treats the grant as having expired
                 else:
                     given, release = {"token": int(grant.token)}, partial(lock.release, wait=True)
-                    self.note("release", f"lock/{name}", given, release, lambda _: {"ok": True})
+                    self.record("release", f"lock/{name}", given, release, lambda _: {"ok": True})
 
     def _acquire(self, lock: coordlib.Lock, timeout: float) -> coordlib.Grant | None:
         """
-        A call that loses its session is two operations: its request in that session may be granted, and nobody sees it.
+        Try to acquire `lock`, and record the attempt in the history.
+
+        If the session is lost during the call, also record a second acquire with an unknown outcome, because the
+        request made in the old session may have been granted without the client knowing.
         """
         key, owner = f"lock/{lock.name}", {"owner": self.client, "ttl_ns": None}
         called_ns, session = monotonic_ns(), lock._node.driver.view
         try:
-            return self.note(
+            return self.record(
                 "acquire",
                 key,
                 owner,
@@ -238,11 +248,11 @@ class _Locks(_Worker):
     def _hold(self, name: str, grant: coordlib.Grant) -> None:
         token = int(grant.token)
         value = f"{token}:{self.next_value()}"
-        # It was held at the grant, before this time, and when `ensure_held` returns, after the end. So it was held in
-        # between.
+        # The lock was granted before `began`, and `ensure_held` confirms it after `ended`, so it was held throughout
+        # that interval.
         began = monotonic_ns()
         self._work._stopping.wait(self.rng.choice((0.0, 0.002, 0.02, 0.2)))
-        revision = self.note(
+        revision = self.record(
             "put", f"{GUARDED}/{name}", value, lambda: self._work._guarded.put(name, value, guard=grant)
         )
         self._work._notes.note(lock=name, token=token, revision=int(revision))
@@ -261,7 +271,8 @@ class _Visits(_Worker):
         visits.add(self.client)
         if self._count % FLUSH_EVERY == 0:
             visits.flush(timeout=FLUSH_SECONDS)
-            # Until now, perhaps only the memory of another member has them, and all members may be killed at once.
+            # After the flush, the adds may still exist only in memory, and all members could be killed at once. Wait
+            # for them to reach a disk.
             self._work._stopping.wait(SAVED_SECONDS)
             if self._work._stopping.is_set():
                 return

@@ -1,4 +1,4 @@
-"""The checks after a run: histories and contents of all members against coordlib's guarantees."""
+"""Check the histories and final contents of the registers workload against coordlib's guarantees."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], 
     """
     Return the contents of all members, the versions of `own`, and the counts of `visits`.
 
-    Kill and restart all members first: their contents must stay the same.
+    All members are killed and restarted first, which must not change their contents.
     """
-    await fleet.agreed()
+    await fleet.await_agreement()
     before = await _contents(fleet, "before")
     for name in fleet.processes:
         await fleet.kill(name)
     await fleet.restart(*fleet.members)
-    await fleet.agreed()
+    await fleet.await_agreement()
     keys = {one.key for one in load(*sorted(fleet.histories.glob("*.jsonl"))) if not one.key.startswith("lock/")}
     contents = {}
     for name in fleet.members:
@@ -77,9 +77,9 @@ async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], 
 
 async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
     """
-    Kill all members, and compare their disks with the contents.
+    Kill all members, and compare the data on their disks with `contents`.
 
-    An application may have read those from another member.
+    This is needed because an application's reads may have been answered by another host's member.
     """
     await asyncio.gather(*(fleet.kill(name) for name in fleet.members))
     for name in fleet.members:
@@ -89,7 +89,7 @@ async def _check_disks(fleet: Fleet, contents: dict[str, Contents]) -> None:
 
 
 def _stored_items(data_dir: Path, node: str) -> dict[Any, Any]:
-    """The items of all maps, from the disk of a stopped member."""
+    """Read the items of all maps from the disk of a stopped member."""
     items: dict[Any, Any] = {}
     for directory in locked_directories(data_dir):
         with closing(open_directory(str(directory), CLUSTER, node)) as storage:
@@ -102,10 +102,10 @@ def _stored_items(data_dir: Path, node: str) -> dict[Any, Any]:
 
 async def _visits(fleet: Fleet) -> dict[str, int]:
     """
-    Wait until all members have the same eventual counts. Return them.
+    Wait until all members agree on the eventual counters, and return their values.
 
     Raises:
-        LivenessError: They do not agree in time.
+        LivenessError: The members did not agree in time.
     """
     deadline = monotonic() + AGREE_SECONDS_MAX
     while True:
@@ -136,12 +136,12 @@ def judge(
     directory: Path, contents: Mapping[str, Contents], versions: Mapping[str, int], visits: Mapping[str, int]
 ) -> Verdict:
     """
-    Check a run.
+    Apply all checks to the evidence of a run.
 
     Args:
-        directory: Its histories (`*.jsonl`) and notes (`*.notes`).
-        contents: Contents of all members after the work has ended and all have applied the same entries.
-        versions: How often the cluster has written each key of `own`.
+        directory: The directory that holds the histories (`*.jsonl`) and notes (`*.notes`).
+        contents: Each member's contents, once the workload has stopped and all members have applied the same entries.
+        versions: The number of times that the cluster has written each key of `own`.
         visits: The eventual counts on which all members agree.
     """
     operations = load(*sorted(directory.glob("*.jsonl")))
@@ -160,7 +160,7 @@ def judge(
     ):
         verdict.violations += found[:SHOWN_MAX]
         if len(found) > SHOWN_MAX:
-            verdict.violations.append(f"... and {len(found) - SHOWN_MAX} more like the last")
+            verdict.violations.append(f"... and {len(found) - SHOWN_MAX} more of the same kind")
     checked = check(operations, time_limit_seconds=CHECK_SECONDS_MAX, clock=monotonic)
     if checked.result != "legal":
         verdict.violations.append(f"the history is {checked.result}:\n{checked.explanation}")
@@ -181,12 +181,12 @@ def judge(
 
 def read_back(path: Path, member: str, contents: Contents, keys: Iterable[str], call_ns: int, return_ns: int) -> None:
     """
-    Write a member's contents as a history with one read of each key.
+    Write a member's contents as a history that reads each key once.
 
-    With it, the histories alone show a lost write.
+    These final reads let the linearizability checker detect a lost write from the histories alone.
 
     Args:
-        keys: As in histories: map, slash, key. A key that the member does not have counts as read without a value.
+        keys: The keys to read, in the form "map/key". A key that the member lacks is recorded as having no value.
     """
     writer = HistoryWriter()
     for key in sorted(keys):
@@ -197,7 +197,7 @@ def read_back(path: Path, member: str, contents: Contents, keys: Iterable[str], 
 
 
 def judge_agreement(contents: Mapping[str, Contents]) -> list[str]:
-    """All members have the same contents."""
+    """Check that all members have the same contents."""
     violations = []
     members = sorted(contents)
     for member in members[1:]:
@@ -218,7 +218,7 @@ def _unique_puts(operations: Iterable[Operation]) -> Iterable[Operation]:
 
 
 def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Contents]) -> list[str]:
-    """Each member has all acknowledged writes of keys that were written once."""
+    """Check that every member has every acknowledged write to the `unique` map."""
     violations = []
     for one in _unique_puts(operations):
         key = one.key.partition("/")[2]
@@ -232,7 +232,7 @@ def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Content
 
 
 def judge_executions(operations: Iterable[Operation], versions: Mapping[str, int]) -> list[str]:
-    """For keys with one writer: an acknowledged write was executed once, an unknown one at most once."""
+    """Check that acknowledged writes to `own` ran exactly once, and those with unknown outcomes at most once."""
     acknowledged: dict[str, int] = {}
     unknown: dict[str, int] = {}
     for one in operations:
@@ -253,7 +253,7 @@ def judge_executions(operations: Iterable[Operation], versions: Mapping[str, int
 
 
 def judge_sections(sections: Iterable[Mapping[str, Any]]) -> list[str]:
-    """A lock never had two holders, tokens rose, and the tokens of guarded writes never fell."""
+    """Check that no lock had two holders, that its tokens increased, and that no stale token guarded a write."""
     violations = []
     held: dict[str, list[tuple[int, int, int]]] = {}
     guarded: dict[str, list[tuple[int, int]]] = {}
@@ -285,7 +285,9 @@ def judge_sections(sections: Iterable[Mapping[str, Any]]) -> list[str]:
 
 def judge_watches(notes: Iterable[Mapping[str, Any]]) -> list[str]:
     """
-    Every watch returned, once and in order, all changes that any watch has returned, from its begin to its last one.
+    Check that no watch missed, repeated or reordered a change.
+
+    Between its starting revision and its last change, a watch must return every change that any other watch returned.
     """
     begins: dict[str, int] = {}
     changes: dict[str, list[tuple[int, str]]] = {}
@@ -310,7 +312,7 @@ def judge_watches(notes: Iterable[Mapping[str, Any]]) -> list[str]:
 
 
 def judge_visits(notes: Iterable[Mapping[str, Any]], visits: Mapping[str, int]) -> list[str]:
-    """An eventual counter has every add that was safe, and no add twice."""
+    """Check that each eventual counter includes every add that reached a disk, and no more adds than were made."""
     begun: dict[str, int] = {}
     safe: dict[str, int] = {}
     for one in notes:

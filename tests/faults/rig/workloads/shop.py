@@ -1,7 +1,9 @@
-"""The shop of examples/shop: each order is a transaction over two web services, which run under uvicorn and gunicorn.
+"""
+A workload that runs examples/shop, in which each order is a transaction across two web services.
 
-Its three programs run on the first three hosts, and share their members. The applications of all hosts are the
-customers. An order is a transfer from the inventory to the orders, so the notes and most checks are those of the bank.
+The web services run under uvicorn and gunicorn. The shop's three programs run on the first three hosts and share those
+hosts' members, while the applications on all hosts act as customers. An order is treated as a transfer from the
+inventory to the orders database, so this workload reuses the notes and most of the checks of the bank workload.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from examples.shop.programs import COMMANDS, Program, create_databases, database
 from tests.faults.rig.fleet import Fleet
 from tests.faults.rig.http_proxy import HTTPProxy
 from tests.faults.rig.workloads import base
-from tests.faults.rig.workloads.bank import prove, query, run_until_settled
+from tests.faults.rig.workloads.bank import judge_transfers, query, run_until_settled
 from tests.faults.rig.workloads.base import UnderFaults, Verdict, read_notes
 
 __all__ = ["Work", "verify"]
@@ -31,13 +33,13 @@ CUSTOMERS: Final = 2
 STOCK: Final = {"rare": 20} | {f"sku-{number}": 1_000_000 for number in range(200)}
 TIMEOUT_SECONDS: Final = 12.0
 HELD_SECONDS_MAX: Final = 10.0
-"""Longest time that a branch may stay prepared while its service, its database and a quorum run."""
+"""How long a branch may stay prepared while its service, its database and a quorum are all running."""
 
 OUTCOMES: Final = {201: "done", 409: "aborted", 503: "aborted"}
 
 
 class Work(base.Work):
-    """The customers of one process."""
+    """Runs the threads that place orders from one application."""
 
     pause_seconds = 0.02
     expected = (httpx.HTTPError,)
@@ -45,7 +47,7 @@ class Work(base.Work):
     def start(self) -> None:
         logging.getLogger("httpx").setLevel(logging.WARNING)
         self._numbers = itertools.count(1)
-        self._client = httpx.Client(base_url=self._given["urls"][0], timeout=TIMEOUT_SECONDS, trust_env=False)
+        self._client = httpx.Client(base_url=self._settings["urls"][0], timeout=TIMEOUT_SECONDS, trust_env=False)
         for rng in map(self._rng, range(CUSTOMERS)):
             self._repeat(partial(self._order, rng), rng)
 
@@ -77,7 +79,8 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
     common = database_variables(server)
     common["INVENTORY_URL"] = f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
     for name, host in hosts.items():
-        log = fleet.directory / f"{name}.log"  # not among those of the hosts: a status of 500 has a traceback
+        # Keep this apart from the hosts' logs, in which the traceback of a 500 response would count as a violation.
+        log = fleet.directory / f"{name}.log"
         fleet.services[host] = Program(COMMANDS[name], ports[name], common | fleet.variables(host), log)
     try:
         settled = await run_until_settled(
@@ -107,12 +110,12 @@ async def _check_books(fleet: Fleet) -> Verdict:
     for order, sku, quantity in reservations:
         stores["inventory"][numbers.get(order, f"a reservation of order {order}")] -= quantity
         expected[sku] -= quantity
-    verdict = prove(read_notes(fleet.histories), stores)
+    verdict = judge_transfers(read_notes(fleet.histories), stores)
     verdict.violations += [
         f"{count} of {sku} are available, not {expected[sku]}" for sku, count in available if count != expected[sku]
     ]
     parcels = [parcel for *_, parcel in orders if parcel is not None]
     if not parcels or len({*parcels, *numbers}) < len(parcels) + len(numbers):
-        verdict.violations.append("the shipping worker has minted no id, or one twice")
+        verdict.violations.append("the shipping worker minted either no ids or a duplicate")
     verdict.counts["parcels"] = len(parcels)
     return verdict
