@@ -1,5 +1,5 @@
 """
-Run a mixed load against three members, and check that their memory, descriptors and disk use level off. Linux only.
+Run a mixed load against three members, and check that their memory, descriptors and disk use level off.
 
 The peak of the last third of the run may exceed the earlier peak only slightly. The history, the log and the files of
 events take about ten minutes to fill, so a run of less than twenty minutes can fail without a leak.
@@ -18,6 +18,8 @@ from pathlib import Path
 from threading import Event
 from time import monotonic, sleep
 from typing import Final, NamedTuple
+
+import psutil
 
 import coordlib
 from benchmarks.stage import CoordlibServers, Stage
@@ -51,13 +53,12 @@ Series = dict[str, list[Sample]]
 
 
 def _sample(pid: int, directory: Path) -> Sample:
-    resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    process = psutil.Process(pid)
     disk_bytes = 0
     for path in directory.iterdir():
         with suppress(FileNotFoundError):
             disk_bytes += path.stat().st_blocks * 512
-    descriptors = len(os.listdir(f"/proc/{pid}/fd"))
-    return Sample(resident_pages * os.sysconf("SC_PAGE_SIZE") / 1e6, descriptors, disk_bytes / 1e6)
+    return Sample(process.memory_info().rss / 1e6, process.num_fds(), disk_bytes / 1e6)
 
 
 def _operations(

@@ -32,12 +32,12 @@ CALIBRATION_SECONDS: Final = 0.2
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the CPU time that a process has used."""
+    """Return the CPU time that a process has used. psutil counts in steps of 10 ms, too coarse for an idle server."""
     return clock_gettime(~pid << 3 | 2)  # the id that clock_getcpuclockid(3) returns
 
 
 def peak_memory_mb(pid: int) -> float:
-    """Return the highest resident memory that a process has had."""
+    """Return the highest resident memory that a process has had. psutil reports only the current value."""
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 

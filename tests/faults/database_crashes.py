@@ -36,10 +36,10 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any, Final
 
 import django
+import psutil
 import psycopg
 import pymysql
 from django.conf import settings
@@ -134,12 +134,7 @@ class Database:
 
     def _processes(self) -> list[int]:
         pid = self.server.pid
-        family = [pid]
-        for stat in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(OSError):
-                if int(stat.read_text().rpartition(")")[2].split()[1]) == pid:
-                    family.append(int(stat.parent.name))
-        return family
+        return [pid, *(process.pid for process in psutil.process_iter(["ppid"]) if process.info["ppid"] == pid)]
 
 
 def _signal(processes: list[int], number: signal.Signals) -> None:

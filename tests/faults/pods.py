@@ -18,8 +18,9 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 from typing import IO
+
+import psutil
 
 from tests.faults.rig.netns import NamespaceNetwork
 from tests.faults.rig.workspace import Workspace
@@ -85,8 +86,8 @@ class Pods(ExitStack):
         (self.directory / "hosts").write_text("".join(lines))
 
     def signal(self, name: str, number: int) -> None:
-        parent = self.running[name].pid
-        os.kill(int(Path(f"/proc/{parent}/task/{parent}/children").read_text()), number)
+        (child,) = psutil.Process(self.running[name].pid).children()
+        child.send_signal(number)
 
     def delete(self, *names: str) -> None:
         """Terminate pods, and assert that they exit cleanly in time. Their replacements get new addresses."""

@@ -7,9 +7,10 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.support.programs import ROOT, until
@@ -33,14 +34,10 @@ def started(directory: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]
             demo.kill()
 
 
-def processes_of(directory: Path) -> list[str]:
+def processes_of(directory: Path) -> list[int]:
     """The ids of all running processes that descend from the demo."""
-    found = []
-    for path in Path("/proc").glob("[0-9]*/environ"):
-        with suppress(OSError):
-            if f"DEMO_OF_TEST={directory}\0".encode() in path.read_bytes():
-                found.append(path.parent.name)
-    return found
+    processes = psutil.process_iter(["environ"], ad_value={})
+    return [process.pid for process in processes if process.info["environ"].get("DEMO_OF_TEST") == str(directory)]
 
 
 def test_the_books_balance_after_all_scenes(tmp_path: Path) -> None:

@@ -11,9 +11,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
+
+import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
 PRELUDE = "import os, sys, time, coordlib; cluster = coordlib.Cluster.from_env()\n"
@@ -113,23 +115,36 @@ def host_of(directory: Path) -> int:
     return int((directory / "lock").read_text().split()[1])
 
 
-def _state(stat: Path) -> str:
-    """The letter for the state of a process or thread. One that is gone counts as ended: "Z"."""
+def status_of(pid: int) -> str:
+    """Return the status of a process as a psutil constant, which is `STATUS_DEAD` if there is no such process."""
     try:
-        return stat.read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
-        return "Z"
+        return psutil.Process(pid).status()
+    except psutil.NoSuchProcess:
+        return psutil.STATUS_DEAD
 
 
 def has_ended(pid: int) -> bool:
-    return _state(Path(f"/proc/{pid}/stat")) == "Z"
+    return status_of(pid) in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
 
 
 def pause(pid: int) -> None:
     """Send SIGSTOP, and wait for its effect: the other threads of the process run until one has taken the signal."""
     os.kill(pid, signal.SIGSTOP)
-    threads = Path(f"/proc/{pid}/task")
-    until(lambda: all(_state(thread / "stat") in "TZX" for thread in threads.iterdir()))
+
+    def threads() -> list[int]:
+        # Only Linux reports a status for each thread.
+        return [thread.id for thread in psutil.Process(pid).threads()] if sys.platform == "linux" else [pid]
+
+    until(lambda: all(status_of(thread) == psutil.STATUS_STOPPED or has_ended(thread) for thread in threads()))
+
+
+def open_descriptors() -> set[tuple[int, int]]:
+    """Return the number and inode of each open descriptor of this process. psutil would omit pipes and eventfds."""
+    found = set()
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # it has been closed in the meantime
+            found.add((descriptor, os.fstat(descriptor).st_ino))
+    return found
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 
 import coordlib
@@ -97,7 +98,7 @@ def test_the_member_runs_from_the_first_handle_to_the_last(environment: dict[str
     """`ps` shows what it is, and no secret. It has no session. When the last `close()` returns, its port is free."""
     with coordlib.Cluster.from_env(environment) as first:
         pid = host_of(tmp_path / "d")
-        command = Path(f"/proc/{pid}/cmdline").read_text()
+        command = " ".join(psutil.Process(pid).cmdline())
         assert f"member n1 of cluster shop in {tmp_path}/d" in command
         assert SECRET not in command
         assert first.stats()["sessions"] == 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import socket
 import sys
 import threading
@@ -25,22 +24,12 @@ from coordlib.databases import SQLite
 from coordlib.testing.ports import free_endpoints, free_port
 from tests.support.clusters import OTHER_SECRET, SECRET, single_member
 from tests.support.locks import wait_for_waiters
-from tests.support.programs import Background, in_threads, service_of, until
+from tests.support.programs import Background, in_threads, open_descriptors, service_of, until
 
 
 def lonely(directory: Path) -> dict[str, Any]:
     """The settings of a member whose only peer is down."""
     return single_member(directory, members=free_endpoints(["n1", "n2"]), start_timeout=0.5)
-
-
-def open_descriptors() -> set[str]:
-    found = set()
-    for descriptor in os.listdir("/proc/self/fd"):
-        try:
-            found.add(f"{descriptor} {os.readlink(f'/proc/self/fd/{descriptor}')}")
-        except FileNotFoundError:
-            pass
-    return found
 
 
 def test_constructing_starts_nothing(tmp_path: Path) -> None:

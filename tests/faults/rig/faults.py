@@ -22,9 +22,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from time import monotonic, time
 from typing import Final
+
+import psutil
 
 from coordlib.node.process.restore import load_backup
 from coordlib.node.process.server import LINGER_MS
@@ -528,10 +529,10 @@ async def _cut_database(nemesis: Nemesis) -> Effect:
 def _workers(server_pid: int) -> set[int]:
     """The process ids of the workers of a web server."""
     found = set()
-    for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
-        with suppress(OSError):  # it has ended
-            command = Path(f"/proc/{pid}/cmdline").read_bytes()
-            if os.getpgid(pid) == server_pid != pid and re.search(b"gunicorn|spawn_main", command):
+    for pid in psutil.pids():
+        with suppress(OSError, psutil.Error):  # the process has exited
+            command = " ".join(psutil.Process(pid).cmdline())
+            if os.getpgid(pid) == server_pid != pid and re.search(r"gunicorn|spawn_main", command):
                 found.add(pid)
     return found
 

@@ -13,8 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 import coordlib
 from coordlib.system import identify_process
+from tests.support.programs import has_ended, status_of
 
 __all__ = ["CURRENT_BUILD", "ApplicationError", "MemberProcess", "Process"]
 
@@ -27,14 +30,6 @@ class ApplicationError(Exception):
     """An application exited, failed to reply in time, or replied with an error."""
 
 
-def _state(pid: int) -> str:
-    """Return the state of a process as `ps` shows it, or "" if there is none."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return ""
-
-
 class MemberProcess:
     """A member's process. It was started by an application, so it is not a child of the rig."""
 
@@ -45,22 +40,21 @@ class MemberProcess:
 
     @property
     def has_ended(self) -> bool:
-        return _state(self.pid) in ("", "Z") or identify_process(self.pid) != self._identity
+        return has_ended(self.pid) or identify_process(self.pid) != self._identity
 
     @property
     def is_stopped(self) -> bool:
         """Whether a signal has stopped the process."""
-        return _state(self.pid) == "T"
+        return status_of(self.pid) == psutil.STATUS_STOPPED
 
     def has_mapped(self, path: Path) -> bool:
         """Return True if the process has mapped the file `path` into memory."""
-        return str(path.resolve()) in Path(f"/proc/{self.pid}/maps").read_text()
+        return str(path.resolve()) in [mapping.path for mapping in psutil.Process(self.pid).memory_maps()]
 
     @property
     def build(self) -> Path:
         """The directory from which the process imports coordlib."""
-        variables = os.fsdecode(Path(f"/proc/{self.pid}/environ").read_bytes()).split("\0")
-        paths = dict(variable.partition("=")[::2] for variable in variables)["PYTHONPATH"]
+        paths = psutil.Process(self.pid).environ()["PYTHONPATH"]
         return next(path for path in map(Path, paths.split(os.pathsep)) if (path / "coordlib").is_dir())
 
     def signal(self, number: signal.Signals) -> None:
@@ -148,7 +142,7 @@ class Process:
     @property
     def is_stopped(self) -> bool:
         """Whether a signal has stopped the process."""
-        return _state(self.pid) == "T"
+        return status_of(self.pid) == psutil.STATUS_STOPPED
 
     def log_since_start(self) -> str:
         """Return what this process has logged, without the output of earlier processes on the same host."""

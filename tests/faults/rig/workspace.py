@@ -18,6 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 __all__ = ["CommandError", "Workspace", "command", "members_in", "sweep", "use_own_mounts"]
 
 PREFIX: Final = "coordlib-nemesis"
@@ -58,12 +60,11 @@ async def command(*words: str, stdin: str | None = None, is_checked: bool = True
 
 
 def _started(pid: int) -> str:
-    """Return the start time of a process, in ticks since the machine started, or ""."""
+    """Return the start time of a process in hundredths of a second since boot, or "" if there is no such process."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
+        return str(round((psutil.Process(pid).create_time() - psutil.boot_time()) * 100))
+    except psutil.NoSuchProcess:
         return ""
-    return text.rpartition(")")[2].split()[19]
 
 
 def members_in(directory: Path) -> list[int]:
@@ -72,13 +73,9 @@ def members_in(directory: Path) -> list[int]:
 
     Members are identified by their command lines, because their lock files are unreadable after a power cut.
     """
-    title = re.compile(rf"\0coordlib\.node\0member .* in {re.escape(str(directory.absolute()))}[/\0]")
-    found = []
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with suppress(OSError):  # it has ended
-            if title.search(os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())):
-                found.append(int(pid))
-    return found
+    title = re.compile(rf"\0coordlib\.node\0member .* in {re.escape(str(directory.absolute()))}(/|$)")
+    processes = psutil.process_iter(["cmdline"])
+    return [process.pid for process in processes if title.search("\0".join(process.info["cmdline"] or []))]
 
 
 def _is_left_behind(name: str) -> bool:
@@ -161,5 +158,4 @@ def _run(*words: str) -> str:
 
 def _mounts() -> list[str]:
     """Return all mount points, the deepest first."""
-    lines = Path("/proc/self/mountinfo").read_text().splitlines()
-    return sorted((line.split()[4].encode().decode("unicode_escape") for line in lines), reverse=True)
+    return sorted((mount.mountpoint for mount in psutil.disk_partitions(all=True)), reverse=True)

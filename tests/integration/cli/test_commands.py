@@ -16,6 +16,7 @@ from coordlib.cli.app import _parser
 from coordlib.cli.doctor import _file_system_problem
 from coordlib.wire.keys import ClusterKeys
 from tests.support.command_line import CommandLine, Members, free_endpoint
+from tests.support.platforms import needs_linux
 from tests.support.programs import until
 
 
@@ -143,7 +144,7 @@ def test_a_host_name_on_loopback_is_diagnosed_by_doctor_and_at_startup(
     assert "listens only" not in cli("doctor")
 
 
-@pytest.mark.skipif(not Path("/dev/shm").is_dir(), reason="needs a file system in memory")
+@needs_linux("/dev/shm")
 def test_doctor_warns_of_a_directory_in_memory() -> None:
     assert "tmpfs" in _file_system_problem("/dev/shm")
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from coordlib import Cluster
+from tests.support.platforms import needs_linux
 from tests.support.programs import has_ended, until
 
 RUN = [sys.executable, "-m", "coordlib.cli", "locks", "run"]
@@ -121,7 +122,7 @@ def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigt
     assert wrapper.returncode == 123 and "the command was stopped" in errors
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can kill a child when its parent dies")
+@needs_linux("killing a child when its parent dies")
 def test_the_command_does_not_outlive_a_killed_wrapper() -> None:
     with running("a", "--", "sh", "-c", "echo $$; exec sleep 1000") as wrapper:
         child = int(read_line(wrapper))

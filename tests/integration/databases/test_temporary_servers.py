@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any, NoReturn
 
+import psutil
 import pytest
 
 from coordlib.errors import CoordError, UsageError
@@ -71,7 +72,7 @@ def test_a_start_that_is_interrupted_leaves_nothing(server_parent: Path) -> None
     with pytest.raises(KeyboardInterrupt), Interrupted():
         pass
     assert Interrupted.pid
-    assert not Path(f"/proc/{Interrupted.pid}").exists()
+    assert not psutil.pid_exists(Interrupted.pid)
     assert list(server_parent.iterdir()) == []
 
 
@@ -93,7 +94,7 @@ def test_a_creation_that_is_interrupted_leaves_nothing(server_parent: Path, monk
     monkeypatch.setattr(subprocess.Popen, "wait", interrupted)
     with pytest.raises(KeyboardInterrupt):
         Slow()
-    assert not Path(f"/proc/{pids[0]}").exists()
+    assert not psutil.pid_exists(pids[0])
     assert list(server_parent.iterdir()) == []
 
 
@@ -111,7 +112,7 @@ def test_a_failed_creation_says_why_and_leaves_nothing(server_parent: Path) -> N
         def _create(self) -> None:
             self._run(["ls", "/nothing-is-here"])
 
-    with pytest.raises(CoordError, match=r"ls failed \(2\):\n.*nothing-is-here"):
+    with pytest.raises(CoordError, match=r"ls failed \([12]\):\n.*nothing-is-here"):
         Failing()
     assert list(server_parent.iterdir()) == []
 
@@ -166,7 +167,7 @@ def test_the_server_directory_is_accessible_to_its_user_and_short_enough_for_a_s
     private.mkdir(mode=0o700)
     for name in (str(private), "/tmp/" + "x" * 60):
         monkeypatch.setattr("tempfile.gettempdir", lambda name=name: name)
-        assert databases._parent_directory(user) in ("/tmp", "/var/tmp")
+        assert databases._parent_directory(user) in map(os.path.realpath, ("/tmp", "/var/tmp"))
     monkeypatch.setattr(databases, "_PARENT_CHARACTERS_MAX", 0)
     with pytest.raises(CoordError, match="TMPDIR"):
         databases._parent_directory(user)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coordlib.errors import ForkedError
@@ -86,7 +87,7 @@ class ForkedServer:
         self.process.wait(20)
 
     def child_is_alive(self) -> bool:
-        return Path(f"/proc/{self.child}").exists()
+        return psutil.pid_exists(int(self.child))
 
     def close(self) -> None:
         self.peer.transport.close()
@@ -108,7 +109,6 @@ def forked(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ForkedSer
     forked.close()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 def test_peers_notice_the_parents_death_while_a_child_lives(forked: ForkedServer) -> None:
     """The child must not keep the parent's incoming connections, outgoing connections or listening socket open."""
     assert forked.error == "forked"

@@ -13,6 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import zmq
 
@@ -23,7 +24,7 @@ from coordlib_zmq import ZmqTransport, options
 from coordlib_zmq.listen import Endpoint, parse_endpoint
 from coordlib_zmq.raw import identify
 from tests.support.conformance.transport import Station, cluster_keys, pump
-from tests.support.programs import no_free_descriptors
+from tests.support.programs import no_free_descriptors, open_descriptors
 
 
 def _settings(**settings: Any) -> TransportSettings:
@@ -271,10 +272,10 @@ def test_invalid_keys_and_limits_are_refused() -> None:
 
 def test_the_constructor_opens_no_descriptor_and_starts_no_thread() -> None:
     """Applications may create a transport at import time."""
-    descriptors, threads = set(os.listdir("/proc/self/fd")), set(threading.enumerate())
+    descriptors, threads = open_descriptors(), set(threading.enumerate())
     transport = ZmqTransport(_settings())
     # Compare as subsets, because descriptors and threads left by earlier tests may disappear at any time.
-    assert set(os.listdir("/proc/self/fd")) <= descriptors
+    assert open_descriptors() <= descriptors
     assert set(threading.enumerate()) <= threads
     transport.close()
 
@@ -283,7 +284,7 @@ def test_close_leaks_no_descriptors_after_failed_connections_and_early_wake_ups(
     server: Station, client: Station
 ) -> None:
     bound = server.transport.bind("tcp://127.0.0.1:0")
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = psutil.Process().num_fds()
     for _ in range(3):
         stranger = Station(ZmqTransport(_settings(keys=[cluster_keys("another")], reconnect_interval_ms=1)))
         stranger.transport.wake()
@@ -292,9 +293,9 @@ def test_close_leaks_no_descriptors_after_failed_connections_and_early_wake_ups(
         pump(server, stranger, until=lambda: len(stranger.failures()) >= 6)  # noqa: B023
         stranger.transport.close()
     deadline = time.monotonic() + 10
-    while len(os.listdir("/proc/self/fd")) > descriptors and time.monotonic() < deadline:
+    while psutil.Process().num_fds() > descriptors and time.monotonic() < deadline:
         server.transport.poll(0.01)
-    assert len(os.listdir("/proc/self/fd")) <= descriptors
+    assert psutil.Process().num_fds() <= descriptors
 
 
 def test_connections_can_be_opened_and_closed_quickly(server: Station, client: Station) -> None:

@@ -26,6 +26,7 @@ from coordlib.testing.ports import free_port
 from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport
 from tests.support.conformance.transport import Station, cluster_keys, pump
+from tests.support.platforms import needs_linux
 
 _FRAME_SIZE_BYTES_MAX = 65536
 _KEYS = cluster_keys()
@@ -377,7 +378,7 @@ def test_an_endless_message_ends_the_connection(service: Service) -> None:
         service.check_the_good_peer()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the bytes of a connection")
+@needs_linux("the byte counters of a connection")
 @pytest.mark.parametrize("has_waited", [False, True])
 def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Service, has_waited: bool) -> None:
     """libzmq would keep the unfinished command, which is smaller than a frame, until the handshake times out."""

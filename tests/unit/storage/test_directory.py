@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import create_autospec
 
+import psutil
 import pytest
 
 from coordlib.errors import StartError, StorageFailed, StorageFull
@@ -92,7 +93,7 @@ def make_closed(directory: Path) -> None:
 
 def count_open_files(directory: Path) -> int:
     """Other threads and the garbage collector may open and close other files at any time."""
-    return sum(link.resolve().parent == directory for link in Path("/proc/self/fd").iterdir())
+    return sum(Path(file.path).parent == directory for file in psutil.Process().open_files())
 
 
 def contents(directory: Path) -> dict[str, bytes]:

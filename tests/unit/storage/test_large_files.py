@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coordlib.storage.files import LARGE_FILE_BYTES, PosixFileSystem
@@ -40,8 +41,8 @@ def test_a_file_with_another_name_stays_whole(large: Path) -> None:
 
 
 def test_a_large_file_loses_its_name_at_once_and_is_not_kept_open(large: Path) -> None:
-    descriptors = Path("/proc/self/fd")
-    before = len(list(descriptors.iterdir()))
+    process = psutil.Process()
+    before = process.num_fds()
     PosixFileSystem().unlink(str(large))
     assert not large.exists()
-    until(lambda: len(list(descriptors.iterdir())) <= before)
+    until(lambda: process.num_fds() <= before)

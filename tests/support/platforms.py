@@ -1,0 +1,12 @@
+"""Helpers for tests that depend on the operating system."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+
+def needs_linux(feature: str) -> pytest.MarkDecorator:
+    """Return a mark that skips a test on other systems, real or imitated, because they lack `feature`."""
+    return pytest.mark.skipif(sys.platform != "linux", reason=f"needs Linux for {feature}")
