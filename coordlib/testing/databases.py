@@ -13,8 +13,8 @@ Each server is isolated from any others on the machine: it has its own directory
 reads no configuration file. Database servers refuse to run as root, so a server started by root runs as its package's
 user, or as `nobody`.
 
-The operating system kills a server when the thread that started it exits. The directory is left behind only if the test
-process is killed. This module works on Linux only.
+Linux kills a server when the thread that started it exits. If the test process is killed, the directory is left behind,
+and on macOS so is the running server. This module does not work on Windows.
 
 `kill` simulates a crash of the server process rather than of the machine, so the servers can run without fsync, which
 makes them fast. Their resources must therefore be created with `is_durable=False`.
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import glob
 import importlib.util
 import os
 import pwd
@@ -46,16 +47,21 @@ __all__ = ["DatabaseServer", "MariaDBServer", "PostgreSQLServer", "ServerMissing
 _START_S = 60.0
 _STOP_S = 30.0
 _PARENT_CHARACTERS_MAX = 60
-"""The maximum length of the parent directory's path. The path of a Unix socket is limited to 107 bytes."""
+"""The maximum length of the parent directory's path. The path of a Unix socket is limited to 103 bytes on macOS."""
 _FOLDERS = ("/usr/sbin", "/usr/local/sbin")
 """Directories to search after the PATH, which does not usually include them for ordinary users."""
-_DEBIAN = Path("/usr/lib/postgresql")
+_POSTGRESQL_FOLDERS = (
+    "/usr/lib/postgresql/*/bin",
+    "/opt/homebrew/opt/postgresql*/bin",
+    "/usr/local/opt/postgresql*/bin",
+    "/Applications/Postgres.app/Contents/Versions/*/bin",
+)
+"""Where Debian, Homebrew and Postgres.app install PostgreSQL without adding it to the PATH."""
 _IPC_RMID = 0
 _LIBC = ctypes.CDLL(None)
-# This launcher asks the kernel to kill it when its parent exits, and then executes the server. A preexec_fn is
-# unsuitable, because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently
-# locked.
-_LAUNCH = """
+# This launcher asks Linux to kill it when its parent exits, and then executes the server. A preexec_fn is unsuitable,
+# because Python would run fork hooks, in which an interrupt is lost and may leave `logging` permanently locked.
+_LAUNCH = f"""
 import ctypes, os, signal, sys
 end = sys.argv.index("--")
 parent, *ids = map(int, sys.argv[1:end])
@@ -64,7 +70,8 @@ if ids:
     os.setgid(ids[1])
     os.setuid(ids[0])
 PR_SET_PDEATHSIG = 1
-ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGQUIT)
+if {sys.platform == "linux"}:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGQUIT)
 if os.getppid() != parent:
     sys.exit(1)
 for ignored in (signal.SIGPIPE, signal.SIGXFSZ):
@@ -73,7 +80,7 @@ program = sys.argv[end + 1]
 try:
     os.execvp(program, sys.argv[end + 1:])
 except OSError as error:
-    sys.exit(f"{program}: {error.strerror}")
+    sys.exit(f"{{program}}: {{error.strerror}}")
 """
 
 
@@ -199,7 +206,7 @@ class DatabaseServer:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         process.wait(_STOP_S)
-        _wait_until(lambda: not any(_is_alive(pid) for pid in family))
+        _wait_until(lambda: _live_processes().keys().isdisjoint(family))
         self._process = None
 
     def restart(self) -> None:
@@ -427,17 +434,19 @@ def _binary(*names: str, package: str) -> str:
         found = shutil.which(name, path=path)
         if found is not None:
             return found
+    if sys.platform == "darwin":
+        raise ServerMissing(f"{names[0]} is not installed: brew install {package.removesuffix('-server')}")
     raise ServerMissing(f"{names[0]} is not installed: apt-get install {package}")
 
 
 def _postgresql_binaries() -> Path:
-    """Return the binary directory of the newest PostgreSQL that is on the PATH or in Debian's directories."""
+    """Return the binary directory of the newest PostgreSQL that is on the PATH or in `_POSTGRESQL_FOLDERS`."""
 
     def version(initdb: Path) -> list[int]:
         output = subprocess.run([initdb, "--version"], capture_output=True, text=True, check=False).stdout
         return [int(number) for number in re.findall(r"\d+", output)[:2]]
 
-    found = list(_DEBIAN.glob("*/bin/initdb"))
+    found = [Path(path) for folder in _POSTGRESQL_FOLDERS for path in glob.glob(f"{folder}/initdb")]
     if not found or shutil.which("initdb"):
         found.append(Path(_binary("initdb", package="postgresql")).resolve())
     return (max(found, key=version) if len(found) > 1 else found[0]).parent
@@ -445,22 +454,25 @@ def _postgresql_binaries() -> Path:
 
 def _children(pid: int) -> Iterator[int]:
     """Yield all descendants of a process. The process must be stopped, so that it cannot start new children."""
-    parents: dict[int, int] = {}
-    for folder in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            # The format is "pid (name) state ppid ...". The name may contain parentheses, so split at the last one.
-            parents[int(folder.name)] = int((folder / "stat").read_text().rpartition(")")[2].split()[1])
+    parents = _live_processes()
     family = [pid]
     for parent in family:
         family += [child for child, its_parent in parents.items() if its_parent == parent]
     yield from family[1:]
 
 
-def _is_alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except OSError:
-        return False
+def _live_processes() -> dict[int, int]:
+    """Return a mapping from the id of every process, except zombies, to the id of its parent."""
+    if sys.platform == "linux":  # small containers have no `ps`
+        rows = []
+        for folder in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                # The format is "pid (name) state ppid ...". The name may contain parentheses, so split at the last one.
+                rows.append([folder.name, *(folder / "stat").read_text().rpartition(")")[2].split()[:2]])
+    else:
+        command = ["/bin/ps", "-A", "-o", "pid=", "-o", "state=", "-o", "ppid="]
+        rows = [line.split() for line in subprocess.check_output(command, text=True).splitlines()]
+    return {int(pid): int(parent) for pid, state, parent in rows if state[0] not in "ZX"}
 
 
 def _wait_until(condition: Callable[[], bool]) -> None:

@@ -80,7 +80,7 @@ class Program:
     def kill(self) -> None:
         """Kill all of the program's processes."""
         if self.process is not None:
-            with suppress(ProcessLookupError):
+            with suppress(ProcessLookupError, PermissionError):  # macOS refuses to signal a group of zombies
                 os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
             self.process = None

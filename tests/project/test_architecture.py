@@ -229,9 +229,9 @@ def test_platform_specific_code_is_confined_to_the_system_package() -> None:
                 return pattern.fullmatch(ast.unparse(node)) and ast.unparse(node) != allowed
         return False
 
-    only_for_linux = "testing/databases.py"
+    starts_servers = "testing/databases.py"
     replaces_the_clocks = "testing/simulation/standard.py"
-    assert _find(depends, "system", replaces_the_clocks, only_for_linux) == []
+    assert _find(depends, "system", replaces_the_clocks, starts_servers) == []
 
 
 def test_requests_about_outcomes_go_to_all_shards() -> None:

@@ -32,6 +32,7 @@ from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
 from tests.support.etcd import servers
+from tests.support.platforms import install_command
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
@@ -88,7 +89,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def redis_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     if not shutil.which("redis-server"):
         end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
-        end("Redis is not installed: apt-get install redis-server")
+        end("Redis is not installed: " + install_command(apt="redis-server", brew="redis"))
     directory = tmp_path_factory.mktemp("redis")
     command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as server:

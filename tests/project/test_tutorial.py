@@ -46,7 +46,7 @@ def test_the_shops_survive_a_kill(tmp_path: Path) -> None:
         try:
             output, _ = shell.communicate(timeout=100)
         finally:
-            with suppress(ProcessLookupError):
+            with suppress(ProcessLookupError, PermissionError):  # macOS refuses to signal a group of zombies
                 os.killpg(shell.pid, signal.SIGKILL)
     first, _, last = re.findall(r"```text\n(.*?)```", steps, re.S)
     assert shell.returncode == 0 and output.startswith(first) and output.endswith(last), output

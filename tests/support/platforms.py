@@ -10,3 +10,8 @@ import pytest
 def needs_linux(feature: str) -> pytest.MarkDecorator:
     """Return a mark that skips a test on other systems, real or imitated, because they lack `feature`."""
     return pytest.mark.skipif(sys.platform != "linux", reason=f"needs Linux for {feature}")
+
+
+def install_command(*, apt: str, brew: str) -> str:
+    """Return the command that installs a program on this system, given its package names in Debian and Homebrew."""
+    return f"brew install {brew}" if sys.platform == "darwin" else f"apt-get install {apt}"

@@ -15,6 +15,7 @@ import pytest
 from coordlib.errors import CoordError, UsageError
 from coordlib.testing import databases
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
+from tests.support.platforms import install_command
 
 
 class Sleeper(DatabaseServer):
@@ -129,14 +130,17 @@ def test_a_server_that_exits_during_startup_shows_its_log(server_parent: Path) -
     assert list(server_parent.iterdir()) == []
 
 
-@pytest.mark.parametrize(("kind", "package"), [(PostgreSQLServer, "postgresql"), (MariaDBServer, "mariadb-server")])
+@pytest.mark.parametrize(
+    ("kind", "apt", "brew"),
+    [(PostgreSQLServer, "postgresql", "postgresql"), (MariaDBServer, "mariadb-server", "mariadb")],
+)
 def test_a_missing_server_is_named_in_one_line(
-    kind: type[DatabaseServer], package: str, server_parent: Path, monkeypatch: pytest.MonkeyPatch
+    kind: type[DatabaseServer], apt: str, brew: str, server_parent: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(databases, "_FOLDERS", ())
-    monkeypatch.setattr(databases, "_DEBIAN", server_parent)
+    monkeypatch.setattr(databases, "_POSTGRESQL_FOLDERS", ())
     monkeypatch.setenv("PATH", "")
-    with pytest.raises(ServerMissing, match=f"^[^\n]* not installed: apt-get install {package}$"):
+    with pytest.raises(ServerMissing, match=f"^[^\n]* not installed: {install_command(apt=apt, brew=brew)}$"):
         kind()
     assert list(server_parent.iterdir()) == []
 
