@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,11 +17,12 @@ from coordlib import system
 from coordlib.system import ProcessWatcher, identify_process
 from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
-from tests.support.programs import ROOT
+from tests.support.platforms import needs_linux
+from tests.support.programs import ROOT, has_ended, pause, until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="imitates the others, and looks into /proc")
+IMITATES_WINDOWS = needs_linux("the imitation of Windows")
 
-BOTH = pytest.mark.parametrize("platform", ["darwin", "win32"])
+BOTH = pytest.mark.parametrize("platform", ["macos", pytest.param("windows", marks=IMITATES_WINDOWS)])
 
 USE = """
 import asyncio, coordlib
@@ -50,14 +50,13 @@ async def use_async(unstarted):
 
 def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
     """Run Python under an imitation of `platform`, which its subprocesses inherit, and return its output."""
-    (folder / "sitecustomize.py").write_text(f"from tests.support.imitation import imitate; imitate({platform!r})")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
     environment.update({f"COORDLIB_{name.upper()}": value for name, value in settings.items()})
-    environment["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT, ROOT / "transports")))
+    environment["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "transports")))
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     with open(folder / "errors", "w") as errors:  # not a pipe: a member's process would keep it open
         ended = subprocess.run(
-            [sys.executable, *arguments],
+            [sys.executable, "-m", "tests.support.imitation", platform, *arguments],
             cwd=folder,
             env=environment,
             stdout=subprocess.PIPE,
@@ -74,6 +73,17 @@ def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
 def member_settings(directory: Path) -> dict[str, str]:
     members = f"a=tcp://127.0.0.1:{free_port()}"
     return {"cluster": "shop", "node": "a", "members": members, "secret": SECRET, "data_dir": str(directory)}
+
+
+def test_the_imitation_of_macos_reaches_a_child_with_an_empty_environment(tmp_path: Path) -> None:
+    child = "import os, psutil, sys; print(sys.platform, os.path.exists('/proc'), psutil.Process().num_fds() > 0)"
+    code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}], env={{}})"
+    assert run("macos", tmp_path, "-c", code) == "darwin False True\n"
+
+
+def test_a_local_dir_on_macos_keeps_its_data_between_runs(tmp_path: Path) -> None:
+    code = "import coordlib\nwith coordlib.Cluster.from_env() as cluster: print(cluster.counter('runs').add())"
+    assert [run("macos", tmp_path, "-c", code, local_dir="long" * 30) for _ in range(2)] == ["1\n", "2\n"]
 
 
 @BOTH
@@ -131,6 +141,7 @@ with socket.create_server(("127.0.0.1", 0)) as server:
     assert run(platform, tmp_path, "-c", code) == "b'' 1\n"
 
 
+@IMITATES_WINDOWS
 def test_windows_refuses_to_run_a_member_with_a_clear_error(tmp_path: Path) -> None:
     code = """
 import coordlib
@@ -139,7 +150,7 @@ try:
 except coordlib.ConfigError as error:
     print(error)
 """
-    assert "a member needs Linux or macOS" in run("win32", tmp_path, "-c", code, **member_settings(tmp_path / "a"))
+    assert "a member needs Linux or macOS" in run("windows", tmp_path, "-c", code, **member_settings(tmp_path / "a"))
 
 
 def test_a_member_on_macos_works_with_a_long_data_dir(tmp_path: Path) -> None:
@@ -156,7 +167,7 @@ with coordlib.Cluster.from_env() as cluster, socket.create_server(("127.0.0.1", 
     os.wait()
 """
     settings = member_settings(tmp_path / ("long" * 40))
-    assert run("darwin", tmp_path, "-c", USE + code, **settings) == "threads 1\nworker 1 127.0.0.1\n"
+    assert run("macos", tmp_path, "-c", USE + code, **settings) == "threads 1\nworker 1 127.0.0.1\n"
 
 
 def test_the_short_link_to_a_socket_is_removed_after_use(tmp_path: Path) -> None:
@@ -169,11 +180,11 @@ with contextlib.ExitStack() as cleanup:
     print(os.path.samefile(link, "long" * 40))
 print(os.path.lexists(link))
 """
-    assert run("darwin", tmp_path, "-c", code) == "True\nFalse\n"
+    assert run("macos", tmp_path, "-c", code) == "True\nFalse\n"
 
 
 def test_doctor_measures_the_disk_on_macos(tmp_path: Path) -> None:
-    output = run("darwin", tmp_path, "-m", "coordlib.cli", "doctor", **member_settings(tmp_path / "a"))
+    output = run("macos", tmp_path, "-m", "coordlib.cli", "doctor", **member_settings(tmp_path / "a"))
     assert "ms (median)" in output
 
 
@@ -191,15 +202,15 @@ def child() -> Iterator[Child]:
         process.kill()
 
 
-@pytest.fixture(params=["pidfd", "no pidfd", "pidfd refused"])
+@pytest.fixture(params=[pytest.param("pidfd", marks=needs_linux("pidfds")), "no pidfd", "pidfd refused"])
 def watcher(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProcessWatcher]:
     def refuse(pid: int) -> int:
         raise PermissionError
 
     if request.param == "no pidfd":
-        monkeypatch.delattr(os, "pidfd_open")
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
     elif request.param == "pidfd refused":
-        monkeypatch.setattr(os, "pidfd_open", refuse)
+        monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     with closing(ProcessWatcher()) as made:
         yield made
 
@@ -216,6 +227,7 @@ def test_an_identity_names_one_running_process(child: Child) -> None:
     assert identity and identify_process(child.pid) == ""
 
 
+@needs_linux("pid namespaces")
 def test_nothing_is_identified_if_proc_shows_another_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     pid = os.getpid()
     monkeypatch.setattr(system.processes, "os", SimpleNamespace(**{**vars(os), "getpid": os.getppid}))
@@ -238,7 +250,7 @@ def test_a_zombie_counts_as_ended_only_with_a_pidfd(child: Child, watcher: Proce
     watcher.watch(identity)
     has_pidfd = bool(watcher._by_descriptor)
     child.kill()
-    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    until(lambda: has_ended(child.pid))
     early = watcher.ended()
     child.wait()
     assert (early, watcher.ended()) == (([identity], []) if has_pidfd else ([], [identity]))
@@ -246,8 +258,7 @@ def test_a_zombie_counts_as_ended_only_with_a_pidfd(child: Child, watcher: Proce
 
 def test_a_stopped_process_has_not_ended(child: Child, watcher: ProcessWatcher) -> None:
     watcher.watch(identify_process(child.pid))
-    child.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, child.pid, os.WSTOPPED)
+    pause(child.pid)
     assert watcher and watcher.ended() == []
 
 
@@ -259,7 +270,11 @@ def test_a_process_that_closed_its_descriptors_has_not_ended(child: Child, watch
     assert watcher and watcher.ended() == []
 
 
-@pytest.mark.parametrize("field", [1, 2, 3], ids=["boot", "namespace", "start time"])
+@pytest.mark.parametrize(
+    "field",
+    [1, *(pytest.param(field, marks=needs_linux("/proc")) for field in (2, 3))],
+    ids=["boot", "namespace", "start time"],
+)
 def test_another_process_with_the_same_id_proves_nothing(child: Child, watcher: ProcessWatcher, field: int) -> None:
     fields = identify_process(child.pid).split()
     fields[field] += "0"

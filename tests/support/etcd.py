@@ -11,6 +11,7 @@ import pytest
 import trustme
 
 from coordlib.testing.etcd import EtcdCluster
+from tests.support.platforms import install_command
 
 PASSWORD = "open-sesame"
 
@@ -19,7 +20,7 @@ def require_etcd() -> None:
     """Skip the test if etcd is not installed, or fail it if REQUIRE_ETCD=1."""
     if not (shutil.which("etcd") and shutil.which("etcdctl")):
         skip_or_fail = pytest.fail if os.environ.get("REQUIRE_ETCD") == "1" else pytest.skip
-        skip_or_fail("etcd is not installed: apt-get install etcd-server etcd-client")
+        skip_or_fail("etcd is not installed: " + install_command(apt="etcd-server etcd-client", brew="etcd"))
 
 
 def servers(*options: str, count: int = 3) -> EtcdCluster:

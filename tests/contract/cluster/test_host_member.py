@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import resource
+import shutil
 import signal
 import socket
 import subprocess
@@ -717,7 +718,7 @@ def test_a_path_may_be_longer_than_the_system_allows_for_sockets(environment: di
 def test_a_server_that_embeds_python_does_not_run_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """Under uWSGI, `sys.executable` is uwsgi."""
     for name in ("executable", "_base_executable"):
-        monkeypatch.setattr(sys, name, "/bin/true")
+        monkeypatch.setattr(sys, name, shutil.which("true"))
     assert subprocess.run([host_supervisor._interpreter(), "-c", "exit(7)"], check=False).returncode == 7
 
 

@@ -110,6 +110,7 @@ def test_a_signal_during_the_wait_withdraws_the_request(cluster: Cluster) -> Non
         assert lock.info().waiters == 0
 
 
+@needs_linux("signalling the descendants of a command")
 @pytest.mark.parametrize("shell", ["sh", "setsid sh"])
 def test_a_lost_lock_stops_the_command_and_its_children_even_if_they_ignore_sigterm(
     cluster: Cluster, shell: str

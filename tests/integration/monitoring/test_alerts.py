@@ -18,6 +18,7 @@ import pytest
 import coordlib
 from tests.support.clusters import SECRET
 from tests.support.command_line import Members
+from tests.support.platforms import install_command
 from tests.support.programs import ROOT, until
 from tests.support.status_site import site_of
 
@@ -61,7 +62,7 @@ SERIES = [
 def promtool(*arguments: str | Path) -> None:
     if not shutil.which("promtool"):
         end = pytest.fail if os.environ.get("REQUIRE_PROMTOOL") == "1" else pytest.skip
-        end("promtool is not installed: apt-get install prometheus")
+        end("promtool is not installed: " + install_command(apt="prometheus", brew="prometheus"))
     done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

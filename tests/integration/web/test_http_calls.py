@@ -28,6 +28,7 @@ from coordlib.testing.ports import free_port
 from coordlib.txn.exports import CalleeVote, Header, seal, unseal
 from tests.support.clusters import ThreeMembers
 from tests.support.databases import Postgres
+from tests.support.platforms import install_command
 from tests.support.programs import until
 from tests.support.resources import Store
 from tests.support.services import call
@@ -212,7 +213,7 @@ def through_nginx(directory: Path, *replicas: str) -> Iterator[httpx.Client]:
     program = shutil.which("nginx")
     if program is None:
         assert os.environ.get("REQUIRE_NGINX") != "1", "REQUIRE_NGINX=1, but nginx is not installed"
-        pytest.skip("nginx is not installed: apt-get install nginx-light")
+        pytest.skip("nginx is not installed: " + install_command(apt="nginx-light", brew="nginx"))
     port, servers = free_port(), " ".join(f"server {url.removeprefix('http://')};" for url in replicas)
     (directory / "nginx.conf").write_text(NGINX_CONFIGURATION.format(port=port, servers=servers))
     url = f"http://127.0.0.1:{port}/stock"
