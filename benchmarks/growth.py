@@ -16,7 +16,10 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from matplotlib.figure import Figure
+
 import coordlib
+from benchmarks import plots
 from benchmarks.stage import cpu_seconds, peak_memory_mb
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
@@ -84,32 +87,10 @@ async def _measure(keys: int, directory: Path) -> Point:
         return Point(lock_us, max(memory_mb, peak_memory_mb(pid)), cpu_seconds(pid))
 
 
-def plot(points: dict[int, Point]) -> str:
-    """Return an SVG image with a panel for each measurement, against the number of keys."""
-    width, height, top, keys_max = 200, 140, 30, max(1, *points)
-    parts = ['<rect width="780" height="215" fill="#fff"/>']
-    for panel, title in enumerate(TITLES):
-        left, peak = 45 + 255 * panel, max(point[panel] for point in points.values())
-        step = 10 ** (len(str(int(peak))) - 1)
-        ceiling = (peak // step + 1) * step
-        parts.append(f'<text x="{left}" y="18" font-weight="bold">{title}</text>')
-        for share in (0, 0.5, 1):
-            x, y = left + width * share, top + height * (1 - share)
-            parts += [
-                f'<path d="M{left} {y:g}h{width}" stroke="#ddd"/>',
-                f'<text x="{left - 6}" y="{y + 4:g}" text-anchor="end">{ceiling * share:g}</text>',
-                f'<text x="{x:g}" y="{top + height + 16}" text-anchor="middle">{keys_max * share / 1e6:g}</text>',
-            ]
-        places = [
-            (left + width * keys / keys_max, top + height * (1 - point[panel] / ceiling))
-            for keys, point in points.items()
-        ]
-        line = " ".join(f"{x:.1f},{y:.1f}" for x, y in places)
-        parts.append(f'<polyline points="{line}" fill="none" stroke="#0072b2"/>')
-        parts += [f'<circle cx="{x:.1f}" cy="{y:.1f}" r="2.5" fill="#0072b2"/>' for x, y in places]
-    parts.append('<text x="400" y="207" text-anchor="middle">millions of keys</text>')
-    head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 780 215" font-family="sans-serif" font-size="12">'
-    return "\n".join([head, *parts, "</svg>\n"])
+def plot(points: dict[int, Point]) -> Figure:
+    """Return a figure with a panel for each measurement, against the number of keys."""
+    millions = [keys / 1e6 for keys in points]
+    return plots.panels(TITLES, "millions of keys", millions, {"member": list(points.values())}, marker="o")
 
 
 def main() -> int:
@@ -127,8 +108,7 @@ def main() -> int:
         )
         sys.stdout.flush()
     path = ROOT / ("docs/assets" if options.publish else "build") / "growth.svg"
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(plot(points), encoding="utf-8")
+    plots.save(plot(points), path)
     sys.stdout.write(f"the plot is in {path}\n")
     return int(any(point.lock_us > RATIO_MAX * points[0].lock_us for point in points.values()))
 

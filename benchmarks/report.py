@@ -16,6 +16,9 @@ from pathlib import Path
 from statistics import median
 from typing import Final, Self
 
+from matplotlib.figure import Figure
+
+from benchmarks import plots
 from benchmarks.measurements import MEASUREMENTS, Rounds
 
 __all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
@@ -162,42 +165,30 @@ class Report:
             flags=re.S,
         )
 
-    def plot(self) -> str:
-        """
-        Return an SVG chart on a logarithmic scale, with a bar for each row's median ratio and a line for its spread.
-        """
-        rows, middle, half_width, step = self.rows(), 560, 170, 22
-        height = step * (len(rows) + 3)
+    def plot(self) -> Figure:
+        """Return a chart on a logarithmic scale, with a bar for each row's median ratio and a line for its spread."""
 
-        def x(cost: float) -> int:
-            return middle - round(half_width * max(-1, min(1, math.log(cost, _PLOT_FACTOR_MAX))))
+        def x(cost: float) -> float:
+            return -max(-1, min(1, math.log(cost, _PLOT_FACTOR_MAX)))
 
-        def text(at: int, y: int, anchor: str, words: str) -> str:
-            return f'<text x="{at}" y="{y}" text-anchor="{anchor}">{words}</text>'
-
-        parts = [
-            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 780 {height}" font-family="sans-serif" font-size="13">',
-            '<rect width="100%" height="100%" fill="white"/>',
-            text(middle - 10, 18, "end", "← the peer is better"),
-            text(middle + 10, 18, "start", "coordlib is better →"),
-        ]
-        for cost, label in ((4, "≥ 4 x"), (2, "2 x"), (1, "equal"), (1 / 2, "2 x"), (1 / 4, "≥ 4 x")):
-            parts.append(f'<path d="M{x(cost)} 28V{height - step}" stroke="#d5dadd"/>')
-            parts.append(text(x(cost), height - 6, "middle", label))
-        for number, row in enumerate(rows, 2):
-            y, costs = step * number, row.costs
-            parts += [
-                text(middle - half_width - 10, y + 4, "end", f"{row.title} ({row.peer})"),
-                f'<path d="M{middle} {y}H{x(median(costs))}" stroke="{_COLOURS[row.verdict]}" stroke-width="14"/>',
-                f'<path d="M{x(costs[0])} {y}H{x(costs[-1])}" stroke="black"/>',
-            ]
-        return "\n".join([*parts, "</svg>\n"])
+        rows = self.rows()
+        figure = plots.new_figure(0.25 * len(rows) + 0.8)
+        axes = figure.add_subplot(xlim=(-1, 1), ylim=(len(rows), -1), axisbelow=True)
+        for y, row in enumerate(rows):
+            axes.barh(y, x(median(row.costs)), height=0.65, color=_COLOURS[row.verdict])
+            axes.hlines(y, x(row.costs[0]), x(row.costs[-1]), color="black", linewidth=1)
+        axes.set_yticks(range(len(rows)), [f"{row.title} ({row.peer})" for row in rows])
+        axes.set_xticks([x(cost) for cost in (4, 2, 1, 1 / 2, 1 / 4)], ["≥ 4 x", "2 x", "equal", "2 x", "≥ 4 x"])
+        axes.set_title("← the peer is better", loc="left")
+        axes.set_title("coordlib is better →", loc="right")
+        axes.grid(axis="x", alpha=0.3)
+        return figure
 
     def write(self, path: Path) -> None:
         """Write the results to `path` as JSON, and the plot to an SVG file next to it."""
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(asdict(self)) + "\n", "utf-8")
-        path.with_suffix(".svg").write_text(self.plot(), "utf-8")
+        plots.save(self.plot(), path.with_suffix(".svg"))
 
     def publish(self) -> None:
         """

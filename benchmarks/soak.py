@@ -20,8 +20,10 @@ from time import monotonic, sleep
 from typing import Final, NamedTuple
 
 import psutil
+from matplotlib.figure import Figure
 
 import coordlib
+from benchmarks import plots
 from benchmarks.stage import CoordlibServers, Stage
 from examples.demo.hosts import holder_of
 
@@ -30,7 +32,6 @@ __all__ = ["Sample", "main", "plot", "problems"]
 ROOT: Final = Path(__file__).parents[1]
 SAMPLE_SECONDS: Final = 5.0
 MEMORY_MB_MAX: Final = 256
-COLOURS: Final = ("#0072b2", "#e69f00", "#009e73")
 
 
 class Sample(NamedTuple):
@@ -153,32 +154,11 @@ def problems(series: Series) -> list[str]:
     return found
 
 
-def plot(series: Series, minutes: float) -> str:
-    """Return an SVG image with a panel for each resource, and a line in it for each member."""
-    width, height, top = 200, 140, 30
-    parts = ['<rect width="780" height="215" fill="#fff"/>']
-    for panel, title in enumerate(TITLES):
-        left = 45 + 255 * panel
-        peak = max(sample[panel] for samples in series.values() for sample in samples)
-        ceiling = (int(peak) // 50 + 1) * 50
-        parts.append(f'<text x="{left}" y="18" font-weight="bold">{title}</text>')
-        for share in (0, 0.5, 1):
-            x, y = left + width * share, top + height * (1 - share)
-            parts += [
-                f'<path d="M{left} {y:g}h{width}" stroke="#ddd"/>',
-                f'<text x="{left - 6}" y="{y + 4:g}" text-anchor="end">{ceiling * share:g}</text>',
-                f'<text x="{x:g}" y="{top + height + 16}" text-anchor="middle">{minutes * share:g} min</text>',
-            ]
-        for colour, samples in zip(COLOURS, series.values(), strict=True):
-            points = " ".join(
-                f"{left + width * number / len(samples):.1f},{top + height * (1 - sample[panel] / ceiling):.1f}"
-                for number, sample in enumerate(samples, 1)
-            )
-            parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}"/>')
-    for place, (colour, name) in enumerate(zip(COLOURS, series, strict=True)):
-        parts.append(f'<text x="{280 + 80 * place}" y="207" fill="{colour}">member {name}</text>')
-    head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 780 215" font-family="sans-serif" font-size="12">'
-    return "\n".join([head, *parts, "</svg>\n"])
+def plot(series: Series) -> Figure:
+    """Return a figure with a panel for each resource, and a line in it for each member."""
+    sample_count = max(map(len, series.values()))
+    minutes = [number * SAMPLE_SECONDS / 60 for number in range(1, sample_count + 1)]
+    return plots.panels(TITLES, "minutes", minutes, {f"member {name}": samples for name, samples in series.items()})
 
 
 def _say(text: str) -> None:
@@ -202,8 +182,7 @@ def main() -> int:
     series = _run(options.minutes)
     _report("peak", [sample for samples in series.values() for sample in samples])
     path = ROOT / ("docs/assets" if options.publish else "build") / "soak.svg"
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(plot(series, options.minutes))
+    plots.save(plot(series), path)
     _say(f"the plot is in {path}")
     found = problems(series)
     _say("\n".join(found) or "memory, descriptors and disk have levelled off")

@@ -79,11 +79,12 @@ def test_a_cluster_forms_and_grants_a_lock_behind_the_relay() -> None:
         assert len(client.call(loads.hold_in_turns, 2)) == 2
 
 
-def test_every_row_fits_into_100_columns_and_is_in_the_plot() -> None:
+def test_every_row_fits_into_100_columns_and_is_in_the_plot(tmp_path: Path) -> None:
     report = Report("", {title: [[12_345, 1000], [12_345, 1001]] for title in TITLES})
     assert len(report.rows()) == len(report.rounds)
     assert max(len(str(row)) for row in report.rows()) <= 100
-    words = "".join(ElementTree.fromstring(report.plot()).itertext())
+    report.write(tmp_path / "bench.json")
+    words = "".join(ElementTree.parse(tmp_path / "bench.svg").getroot().itertext())
     assert [title for title in TITLES if title not in words] == []
 
 
