@@ -35,7 +35,7 @@ def members(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]
         yield three_members.nodes.pop("local")
     finally:
         three_members.discard()
-        shutil.rmtree(directory, ignore_errors=True)  # each member has reserved space for its log
+        shutil.rmtree(directory, ignore_errors=True)  # free the space that members preallocate for their logs
 
 
 @contextmanager

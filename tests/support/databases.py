@@ -36,7 +36,7 @@ def new_gtid() -> bytes:
     return _minter.mint(1_800_000_000_000, 77)
 
 
-def names(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes, Callable[[], float]]:
+def branch_arguments(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes, Callable[[], float]]:
     """Return the gtid, bqual and timeout function that an initiator passes to `resource` to begin a branch."""
     return new_gtid(), BranchName(resource.tag, node_tag("n1"), 1).pack(), lambda: seconds
 
@@ -52,7 +52,7 @@ def sql(connection: Any, text: str, *parameters: object) -> list[Any]:
         return list(cursor.fetchall()) if cursor.description else []
 
 
-def when_free(work: Callable[[], T]) -> T:
+def retry_while_busy(work: Callable[[], T]) -> T:
     """
     Call `work` until it stops raising `ResourceBusy`, and return its result.
 
@@ -76,7 +76,7 @@ class Database(Generic[R]):
     Closing the database closes its resources and asserts that no prepared transaction is left.
 
     Attributes:
-        look: An autocommit connection through which the test inspects the database.
+        observer: An autocommit connection through which the test inspects the database.
         url: The SQLAlchemy URL.
         stack: Cleanup actions that run when the database is closed.
     """
@@ -86,13 +86,13 @@ class Database(Generic[R]):
 
     def __init__(self) -> None:
         self.stack = ExitStack()
-        self.look = self.connect(autocommit=True)
-        sql(self.look, "CREATE TABLE IF NOT EXISTS item (name VARCHAR(99) PRIMARY KEY)")
-        sql(self.look, "DELETE FROM item")
+        self.observer = self.connect(autocommit=True)
+        sql(self.observer, "CREATE TABLE IF NOT EXISTS item (name VARCHAR(99) PRIMARY KEY)")
+        sql(self.observer, "DELETE FROM item")
 
     def close(self) -> None:
         self.stack.close()
-        with self.look:
+        with self.observer:
             left = self.prepared()
             self.end_by_hand("ROLLBACK")
         assert left == []
@@ -115,7 +115,7 @@ class Database(Generic[R]):
 
     def begin(self, resource: Any = None) -> Any:
         resource = resource or self.resource
-        return resource.begin(*names(resource))
+        return resource.begin(*branch_arguments(resource))
 
     def written(self, name: str = "a", resource: Any = None) -> Any:
         """Begin a branch, insert a row named `name`, and return the branch."""
@@ -124,16 +124,16 @@ class Database(Generic[R]):
         return branch
 
     def enlist(self, connection: Any) -> Any:
-        return self.resource.enlist(connection, *names(self.resource))
+        return self.resource.enlist(connection, *branch_arguments(self.resource))
 
     def rows(self) -> list[str]:
-        return [name for (name,) in sql(self.look, "SELECT name FROM item ORDER BY name")]
+        return [name for (name,) in sql(self.observer, "SELECT name FROM item ORDER BY name")]
 
     def restart(self) -> None:
         """Kill the server, and start it again."""
-        self.look.close()
+        self.observer.close()
         self.server.restart()
-        self.look = self.connect(autocommit=True)
+        self.observer = self.connect(autocommit=True)
 
     # -- Implemented separately for each server
 
@@ -190,20 +190,20 @@ class Postgres(Database[PostgreSQL]):
         return PostgreSQL(name, self.conninfo, is_durable=False, **options)
 
     async def abegin(self) -> AsyncPostgreSQLBranch:
-        return await self.resource.abegin(*names(self.resource))
+        return await self.resource.abegin(*branch_arguments(self.resource))
 
     def prepared(self) -> list[str]:
-        return [gid for (gid,) in sql(self.look, "SELECT quote_literal(gid) FROM pg_prepared_xacts")]
+        return [gid for (gid,) in sql(self.observer, "SELECT quote_literal(gid) FROM pg_prepared_xacts")]
 
     def end_by_hand(self, verb: str, branch: Any = None) -> None:
         for gid in self.prepared():
-            sql(self.look, f"{verb} PREPARED {gid}")
+            sql(self.observer, f"{verb} PREPARED {gid}")
 
     def session_of(self, connection: Any) -> int:
         return int(connection.info.backend_pid)
 
     def disconnect(self, session: int) -> None:
-        sql(self.look, "SELECT pg_terminate_backend(%s, 60000)", session)
+        sql(self.observer, "SELECT pg_terminate_backend(%s, 60000)", session)
 
     def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
         connection, execute = branch.connection, PsycopgConnection.execute
@@ -235,17 +235,17 @@ class Maria(Database[MariaDB]):
         return MariaDB(name, **{**self.options, "is_durable": False, **options})
 
     def prepared(self) -> list[str]:
-        return [xid for *_, xid in sql(self.look, "XA RECOVER FORMAT='SQL'")]
+        return [xid for *_, xid in sql(self.observer, "XA RECOVER FORMAT='SQL'")]
 
     def end_by_hand(self, verb: str, branch: Any = None) -> None:
         for xid in self.prepared():
-            sql(self.look if branch is None else branch.connection, f"XA {verb} {xid}")
+            sql(self.observer if branch is None else branch.connection, f"XA {verb} {xid}")
 
     def session_of(self, connection: Any) -> int:
         return int(connection.thread_id())
 
     def disconnect(self, session: int) -> None:
-        sql(self.look, "KILL %s", session)
+        sql(self.observer, "KILL %s", session)
 
     def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
         connection, original = branch.connection, pymysql.connections.Connection.query
@@ -264,7 +264,7 @@ class Maria(Database[MariaDB]):
         branch._statements.end = lambda: None
 
 
-Either = Postgres | Maria
+AnyDatabase = Postgres | Maria
 
 
 class Clock:

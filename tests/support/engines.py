@@ -13,7 +13,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.databases import SQLAlchemy
-from tests.support.databases import Either
+from tests.support.databases import AnyDatabase
 
 
 class Base(DeclarativeBase):
@@ -34,7 +34,7 @@ def save(session: Session, name: str) -> Order:
 class Application:
     """A cluster object and a registered engine. The fixture `app` creates one for each blocking driver."""
 
-    def __init__(self, cluster: coordlib.Cluster, db: Either, driver: str) -> None:
+    def __init__(self, cluster: coordlib.Cluster, db: AnyDatabase, driver: str) -> None:
         self.cluster = cluster
         self.db = db
         self.url = db.url.replace("psycopg", driver)

@@ -1,4 +1,4 @@
-"""A small service, and a call that carries the current transaction."""
+"""A minimal service, and a helper that imitates a remote call within a transaction."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 The faults that the rig injects. Each function applies a fault, heals it, and reports whether it had an effect.
 
 A host consists of an application and the member that it starts. Some faults hit both, and others only one of them.
+Processes are killed with SIGKILL and paused with SIGSTOP.
 
 There are two groups: node faults (processes and disks) and network faults. Within a group, faults are applied one at a
 time, but the groups run concurrently. A member may therefore be killed during a partition, but no process suffers two

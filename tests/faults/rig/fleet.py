@@ -101,7 +101,7 @@ class Fleet:
         self._service_up_since: dict[str, float] = {}
         self.leader_by_term: dict[int, str] = {}
         self.errors: dict[str, int] = {}
-        self._connections_lost: dict[MemberProcess, int] = {}  # each process counts from 0
+        self._connections_lost: dict[MemberProcess, int] = {}  # per process, as a restart resets the count
         self.rng = rng
         self._sabotage = list(sabotage)
         self._secret = generate_secret(os.urandom)
@@ -393,7 +393,7 @@ class Fleet:
         found = {}
         for name, answer in zip(running, answers, strict=True):
             if isinstance(answer, dict):
-                if "node" in answer:  # otherwise only the application has replied
+                if "node" in answer:  # "node" is missing if the application could not reach its member
                     found[name] = answer
             elif not isinstance(answer, ApplicationError):
                 raise answer

@@ -14,7 +14,7 @@ import coordlib
 from coordlib.databases.sqlalchemy.resource import SQLAlchemy
 from coordlib.errors import TransactionAborted
 from coordlib.txn.advisory import LockStatement
-from tests.support.databases import INSERT, Either, Maria, Postgres, sql
+from tests.support.databases import INSERT, AnyDatabase, Maria, Postgres, sql
 from tests.support.engines import Order
 from tests.support.programs import until
 from tests.support.resources import Store
@@ -24,21 +24,21 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 HELD = "SELECT classid, objid, objsubid, mode FROM pg_locks WHERE locktype = 'advisory'"
 
 
-def register(cluster: coordlib.Cluster, db: Either, **options: Any) -> SQLAlchemy:
+def register(cluster: coordlib.Cluster, db: AnyDatabase, **options: Any) -> SQLAlchemy:
     engine = create_engine(db.url, **options)
     db.stack.callback(engine.dispose)
     return db.register(cluster, SQLAlchemy("orders", engine, is_durable=False))
 
 
-def statements(db: Either) -> tuple[str, str]:
+def statements(db: AnyDatabase) -> tuple[str, str]:
     """Return the statements that acquire and release a lock."""
     if isinstance(db, Maria):
         return "SELECT GET_LOCK('seats', 60)", "SELECT RELEASE_LOCK('seats')"
     return "SELECT pg_advisory_lock(7)", "SELECT pg_advisory_unlock(7)"
 
 
-def is_locked(db: Either) -> bool:
-    return bool(sql(db.look, "SELECT 1 WHERE NOT IS_FREE_LOCK('seats')" if isinstance(db, Maria) else HELD))
+def is_locked(db: AnyDatabase) -> bool:
+    return bool(sql(db.observer, "SELECT 1 WHERE NOT IS_FREE_LOCK('seats')" if isinstance(db, Maria) else HELD))
 
 
 @contextmanager
@@ -78,14 +78,14 @@ def test_a_lock_is_kept_until_the_branch_has_finished(
         with callee(cluster) as tx:
             session = tx.enlist(orders)
             session.execute(text(f"SELECT {lock}"), {"key": -7})
-            (held,) = sql(postgres.look, HELD)
+            (held,) = sql(postgres.observer, HELD)
             session.add(Order(name="a"))
             session.execute(text(f"SELECT {unlock}"), {"key": -7})
-        assert sql(postgres.look, HELD) == [held]
+        assert sql(postgres.observer, HELD) == [held]
     assert (postgres.rows(), is_locked(postgres)) == (["a"], False)
 
 
-def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordlib.Cluster, db: Either) -> None:
+def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     """MariaDB can never keep a lock, and PostgreSQL's snapshot is older than the lock at this isolation level."""
     orders, (lock, unlock) = register(cluster, db, isolation_level="REPEATABLE READ"), statements(db)
     with refused(cluster) as tx:
@@ -96,7 +96,7 @@ def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordl
     assert (db.rows(), is_locked(db)) == ([], False)
 
 
-def test_a_lock_may_be_released_before_the_first_write(cluster: coordlib.Cluster, db: Either) -> None:
+def test_a_lock_may_be_released_before_the_first_write(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     orders = register(cluster, db)
     with cluster.transaction(timeout=60), callee(cluster) as tx:
         session = tx.enlist(orders)
@@ -108,7 +108,7 @@ def test_a_lock_may_be_released_before_the_first_write(cluster: coordlib.Cluster
 
 @pytest.mark.parametrize("is_released", [True, False], ids=["before the vote", "after the vote"])
 def test_a_lock_on_another_engine_cannot_protect_a_write(
-    cluster: coordlib.Cluster, db: Either, is_released: bool
+    cluster: coordlib.Cluster, db: AnyDatabase, is_released: bool
 ) -> None:
     orders, (lock, unlock) = register(cluster, db), statements(db)
     with create_engine(db.url, poolclass=NullPool).connect() as other:
@@ -165,7 +165,7 @@ def test_a_lock_cannot_protect_a_call_but_may_follow_one(cluster: coordlib.Clust
     assert (postgres.rows(), stock.rows) == ([], ["before the lock"])
 
 
-def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.Cluster, db: Either) -> None:
+def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     orders, (lock, unlock) = db.register(cluster, db.make()), statements(db)
     with refused(cluster) as tx:
         sql(tx.enlist(orders), lock)

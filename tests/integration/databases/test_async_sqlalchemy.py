@@ -55,12 +55,12 @@ def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
         await engine.dispose()
 
     def run(scenario: Scenario, **options: Any) -> list[str]:
-        postgres.look.execute(
+        postgres.observer.execute(
             "CREATE TABLE IF NOT EXISTS async_row (name text PRIMARY KEY, number int UNIQUE DEFERRABLE INITIALLY "
             "DEFERRED); DELETE FROM async_row"
         )
         asyncio.run(main(scenario, options))
-        return [name for (name,) in sql(postgres.look, "SELECT name FROM async_row ORDER BY name")]
+        return [name for (name,) in sql(postgres.observer, "SELECT name FROM async_row ORDER BY name")]
 
     return run
 
@@ -286,7 +286,7 @@ def test_an_advisory_lock_is_kept_on_the_sessions_connection_and_refused_on_anot
             await session.execute(lock)
             session.add(Row(name="kept"))
             assert await session.scalar(unlock)
-            assert sql(postgres.look, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
+            assert sql(postgres.observer, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
             await cluster.map("m").put("k", 1)
         unregistered = create_async_engine(rows.engine.url, poolclass=NullPool)
         with pytest.raises(TransactionAborted, match="advisory lock"):

@@ -14,10 +14,10 @@ from coordlib.databases import base
 from coordlib.databases.connection_limit import ConnectionLimit
 from coordlib.errors import WaitTimeout
 from coordlib.txn.branches import Finish
-from tests.support.databases import INSERT, Clock, Either, Postgres, names, sql, when_free
+from tests.support.databases import INSERT, AnyDatabase, Clock, Postgres, branch_arguments, retry_while_busy, sql
 
 
-def test_a_burst_of_threads_shares_the_connections(db: Either) -> None:
+def test_a_burst_of_threads_shares_the_connections(db: AnyDatabase) -> None:
     resource = db.open(connections_max=2)
 
     def write(number: int) -> int:
@@ -31,7 +31,7 @@ def test_a_burst_of_threads_shares_the_connections(db: Either) -> None:
     assert len(db.rows()) == 40
 
 
-def test_waiting_tasks_block_neither_the_event_loop_nor_its_threads(db: Either) -> None:
+def test_waiting_tasks_block_neither_the_event_loop_nor_its_threads(db: AnyDatabase) -> None:
     holders: list[object] = []
 
     async def main(resource: Any) -> list[int]:
@@ -51,20 +51,20 @@ def test_waiting_tasks_block_neither_the_event_loop_nor_its_threads(db: Either) 
         assert max(asyncio.run(main(resource))) <= 2
 
 
-def test_a_full_pool_times_out_transactions_but_does_not_delay_recovery(db: Either) -> None:
+def test_a_full_pool_times_out_transactions_but_does_not_delay_recovery(db: AnyDatabase) -> None:
     resource = db.open(connections_max=1)
     branch = db.written("a", resource)
     branch.prepare()
     branch.connection.close()
     with pytest.raises(WaitTimeout, match="connections_max"):
-        resource.begin(*names(resource, seconds=0.01))
+        resource.begin(*branch_arguments(resource, seconds=0.01))
     (found,) = resource.prepared()
-    assert when_free(lambda: resource.finish(found, True)) is Finish.DONE
+    assert retry_while_busy(lambda: resource.finish(found, True)) is Finish.DONE
     branch.commit()
     db.begin(resource).rollback()
 
 
-def test_recovery_has_its_own_connection_limit(db: Either, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_has_its_own_connection_limit(db: AnyDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "_FINISHING_MAX", 2)
     opened: list[object] = []
     resource = db.open(configure=opened.append)
@@ -73,7 +73,7 @@ def test_recovery_has_its_own_connection_limit(db: Either, monkeypatch: pytest.M
     assert len(opened) <= 2
 
 
-def test_a_failure_to_connect_frees_the_permit(db: Either) -> None:
+def test_a_failure_to_connect_frees_the_permit(db: AnyDatabase) -> None:
     resource = db.open(connections_max=1, configure=lambda _: 1 / 0)
     for _ in range(2):
         with pytest.raises(ZeroDivisionError):

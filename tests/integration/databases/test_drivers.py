@@ -20,12 +20,12 @@ from coordlib.databases.orm import make_adapter
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import BranchFailed, Finish, Vote
 from tests.support.database_servers import running
-from tests.support.databases import INSERT, Either, Postgres, names, opened, sql
+from tests.support.databases import INSERT, AnyDatabase, Postgres, branch_arguments, opened, sql
 
 DRIVERS: dict[str, Any] = {"psycopg": psycopg, "psycopg2": psycopg2}
 
 
-def adapter_for(db: Either, driver: str, connect: Any) -> Any:
+def adapter_for(db: AnyDatabase, driver: str, connect: Any) -> Any:
     return db.stack.enter_context(closing(opened(make_adapter(driver, "orders", connect, is_durable=False))))
 
 
@@ -44,9 +44,9 @@ def test_psycopg2_is_ready_for_an_ordinary_transaction_after_a_branch(
     with closing(connect()) as connection:
         connection.set_session(isolation_level="SERIALIZABLE")
         if method == "enlist":
-            branch = adapter.enlist(connection, *names(adapter))
+            branch = adapter.enlist(connection, *branch_arguments(adapter))
         else:
-            branch, _ = adapter.enlist_managed(connection, *names(adapter), "")
+            branch, _ = adapter.enlist_managed(connection, *branch_arguments(adapter), "")
         assert sql(connection, "SHOW transaction_isolation") == [{"transaction_isolation": "serializable"}]
         sql(connection, INSERT, "a")
         for step in steps.split():
@@ -62,7 +62,7 @@ def test_psycopg2_refuses_to_commit_until_a_failed_branch_has_ended(postgres: Po
     connect = partial(psycopg2.connect, postgres.conninfo)
     adapter = adapter_for(postgres, "psycopg2", connect)
     with closing(connect()) as connection:
-        branch = adapter.enlist(connection, *names(adapter))
+        branch = adapter.enlist(connection, *branch_arguments(adapter))
         sql(connection, "CREATE TABLE twice (n int UNIQUE INITIALLY DEFERRED); INSERT INTO twice VALUES (1), (1)")
         with pytest.raises(psycopg2.ProgrammingError):
             connection.commit()
@@ -111,7 +111,7 @@ class Traced(wrapt.ObjectProxy):  # type: ignore[type-arg]
     """The kind of proxy that Datadog and OpenTelemetry put around a connection."""
 
 
-def test_a_traced_connection_is_lent_and_reused_and_its_failures_are_noticed(db: Either) -> None:
+def test_a_traced_connection_is_lent_and_reused_and_its_failures_are_noticed(db: AnyDatabase) -> None:
     driver = "psycopg" if isinstance(db, Postgres) else "pymysql"
     adapter = adapter_for(db, driver, lambda: Traced(db.connect()))
     first = db.written("a", adapter)
@@ -126,7 +126,7 @@ def test_a_traced_connection_is_lent_and_reused_and_its_failures_are_noticed(db:
     assert db.rows() == ["a"]
 
 
-def test_a_prepared_branch_survives_the_closing_of_its_traced_connection(db: Either) -> None:
+def test_a_prepared_branch_survives_the_closing_of_its_traced_connection(db: AnyDatabase) -> None:
     with closing(Traced(db.connect())) as connection:
         branch = db.enlist(connection)
         sql(connection, INSERT, "a")
@@ -143,7 +143,7 @@ def test_a_prepared_branch_survives_the_closing_of_its_traced_connection(db: Eit
 def managed_server() -> Iterator[PostgreSQLServer]:
     with running(PostgreSQLServer) as server:
         with closing(Postgres(server)) as admin:
-            sql(admin.look, "CREATE ROLE shop LOGIN; GRANT ALL ON item TO shop")
+            sql(admin.observer, "CREATE ROLE shop LOGIN; GRANT ALL ON item TO shop")
         yield server
 
 
@@ -164,15 +164,15 @@ def test_a_server_without_a_diagnostic_function_commits_but_reports_more_hazards
     connect = partial(DRIVERS[driver].connect, managed_server.dsn(user="shop"))
     with closing(Postgres(managed_server)) as db, closing(connect()) as connection:
         if is_missing:
-            sql(db.look, f"ALTER FUNCTION {function} RENAME TO hidden")
-            db.stack.callback(sql, db.look, f"ALTER FUNCTION hidden RENAME TO {function}")
+            sql(db.observer, f"ALTER FUNCTION {function} RENAME TO hidden")
+            db.stack.callback(sql, db.observer, f"ALTER FUNCTION hidden RENAME TO {function}")
         else:
-            sql(db.look, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
-            db.stack.callback(sql, db.look, f"GRANT EXECUTE ON FUNCTION {function} TO PUBLIC")
+            sql(db.observer, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
+            db.stack.callback(sql, db.observer, f"GRANT EXECUTE ON FUNCTION {function} TO PUBLIC")
         adapter = adapter_for(db, driver, connect)
         for name, commit, expected in ("a", True, Finish.HAZARD), ("b", False, after_rollback):
             sql(connection, INSERT, name)  # the refusal must not spoil a transaction that has already begun
-            branch, _ = adapter.enlist_managed(connection, *names(adapter), "")
+            branch, _ = adapter.enlist_managed(connection, *branch_arguments(adapter), "")
             assert branch.prepare() is Vote.YES
             branch.detach()
             (found,) = adapter.prepared()

@@ -24,7 +24,7 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
-from tests.support.databases import INSERT, Clock, Maria, names, opened, sql, stopped, when_free
+from tests.support.databases import INSERT, Clock, Maria, branch_arguments, opened, retry_while_busy, sql, stopped
 
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 
@@ -43,7 +43,7 @@ GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 )
 def test_a_branch_votes_read_only_if_it_changed_no_rows(maria: Maria, statement: str, vote: Vote) -> None:
     """The vote depends on the server's counters of written rows, not on the text of the statements."""
-    sql(maria.look, "INSERT INTO item VALUES ('z')")
+    sql(maria.observer, "INSERT INTO item VALUES ('z')")
     branch = maria.begin()
     sql(branch.connection, statement)
     assert branch.prepare() is vote
@@ -92,7 +92,7 @@ def test_a_statement_that_would_end_the_transaction_fails_the_branch(maria: Mari
 
 def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
     """A deadlock counts as a conflict, because the transaction may succeed when it is retried."""
-    sql(maria.look, "INSERT INTO item VALUES ('a'), ('b')")
+    sql(maria.observer, "INSERT INTO item VALUES ('a'), ('b')")
     branches = [maria.begin(), maria.begin()]
     errors: dict[int, pymysql.MySQLError] = {}
     for branch, name in zip(branches, "ab", strict=True):
@@ -184,7 +184,7 @@ def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria
         elsewhere.finish(found, True)
     assert sql(branch.connection, "SELECT @@wait_timeout") == [(30,)]
     sql(branch.connection, "SET wait_timeout = 1")  # simulate the timeout expiring
-    assert when_free(lambda: elsewhere.finish(found, True)) is Finish.DONE
+    assert retry_while_busy(lambda: elsewhere.finish(found, True)) is Finish.DONE
     assert maria.rows() == ["a"]
     with pytest.raises(pymysql.OperationalError):
         branch.commit()
@@ -215,14 +215,14 @@ def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(m
     with pytest.raises(BranchHeuristic) as hazard:
         branch.commit()
     assert hazard.value.finish is Finish.HAZARD
-    assert when_free(lambda: bare.finish(found, False)) is Finish.HAZARD
+    assert retry_while_busy(lambda: bare.finish(found, False)) is Finish.HAZARD
 
 
 def test_old_markers_are_pruned(maria: Maria) -> None:
     """Markers are pruned after a week, so for older branches a missing marker means a hazard, not a rollback."""
     orders = maria.open()
     orders.prepared()  # the first use creates the table
-    sql(maria.look, f"DELETE FROM {MARKER_TABLE}")
+    sql(maria.observer, f"DELETE FROM {MARKER_TABLE}")
     bqual = BranchName(orders.tag, node_tag("n1"), 1).pack()
     week = 7 * 24 * 3600 * 1000
     old, kept, new = (join_gtid(ms, 1, 0) for ms in (1_000_000, 1_000_000 + week, 1_000_001 + 2 * week))
@@ -239,7 +239,7 @@ def test_old_markers_are_pruned(maria: Maria) -> None:
         assert orders.finish(PreparedBranch(new, bqual, ""), True) is Finish.ALREADY
         never = PreparedBranch(join_gtid(1_000_002 + 2 * week, 1, 0), bqual, "")
         assert orders.finish(never, True) is Finish.HEURISTIC_ROLLBACK
-    sql(maria.look, f"DELETE FROM {MARKER_TABLE}")
+    sql(maria.observer, f"DELETE FROM {MARKER_TABLE}")
 
 
 # -- failures
@@ -268,22 +268,22 @@ def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:
     maria.cut(branch, "prepare", is_done=False)
     with pytest.raises(pymysql.OperationalError):
         branch.prepare()
-    when_free(branch.rollback)
+    retry_while_busy(branch.rollback)
 
 
 def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
     """The server passes the resource's initial check as a primary, and is demoted afterwards."""
     assert maria.resource.prepared() == []
-    sql(maria.look, "SET GLOBAL read_only = ON")
+    sql(maria.observer, "SET GLOBAL read_only = ON")
     try:
         with pytest.raises(pymysql.OperationalError, match="replica"):
-            maria.resource.finish(PreparedBranch(*names(maria.resource)[:2], ""), True)
+            maria.resource.finish(PreparedBranch(*branch_arguments(maria.resource)[:2], ""), True)
     finally:
-        sql(maria.look, "SET GLOBAL read_only = OFF")
+        sql(maria.observer, "SET GLOBAL read_only = OFF")
 
 
 def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery_looks(maria: Maria) -> None:
-    sql(maria.look, "CREATE DATABASE IF NOT EXISTS tenant")
+    sql(maria.observer, "CREATE DATABASE IF NOT EXISTS tenant")
     assert maria.open("tenant", database="tenant").prepared() == []  # creates a marker table there too
     branch = maria.written()
     sql(branch.connection, "USE tenant")
@@ -295,13 +295,13 @@ def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery
 
 def test_pruning_does_not_wait_for_the_marker_of_a_prepared_branch(maria: Maria) -> None:
     branch = maria.written()
-    sql(maria.look, "DELETE FROM coordlib_tx")
-    sql(maria.look, "INSERT INTO coordlib_tx VALUES (%s, ''), (%s, X'ffffffff')", bytes(16), branch.gtid)
+    sql(maria.observer, "DELETE FROM coordlib_tx")
+    sql(maria.observer, "INSERT INTO coordlib_tx VALUES (%s, ''), (%s, X'ffffffff')", bytes(16), branch.gtid)
     assert branch.prepare() is Vote.YES
     assert len(maria.resource.prepared()) == 1
-    assert not sql(maria.look, "SELECT 1 FROM coordlib_tx WHERE gtid = %s", bytes(16))
+    assert not sql(maria.observer, "SELECT 1 FROM coordlib_tx WHERE gtid = %s", bytes(16))
     branch.commit()
-    sql(maria.look, "DELETE FROM coordlib_tx")
+    sql(maria.observer, "DELETE FROM coordlib_tx")
 
 
 def test_a_hung_server_blocks_neither_statements_nor_votes_nor_commits(maria: Maria, clock: Clock) -> None:
@@ -315,7 +315,7 @@ def test_a_hung_server_blocks_neither_statements_nor_votes_nor_commits(maria: Ma
             voting.prepare()
         with pytest.raises(pymysql.OperationalError):
             prepared_branch.commit()
-    when_free(prepared_branch.commit)
+    retry_while_busy(prepared_branch.commit)
     assert maria.rows() == ["c"]
 
 
@@ -366,12 +366,12 @@ def test_a_server_with_galera_is_refused() -> None:
 
 
 def test_a_replica_is_refused(maria: Maria) -> None:
-    sql(maria.look, "SET GLOBAL read_only = ON")
+    sql(maria.observer, "SET GLOBAL read_only = ON")
     try:
         with pytest.raises(ConfigError, match="primary"):
             maria.open().prepared()
     finally:
-        sql(maria.look, "SET GLOBAL read_only = OFF")
+        sql(maria.observer, "SET GLOBAL read_only = OFF")
 
 
 def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
@@ -379,10 +379,10 @@ def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
         maria.open(is_durable=True).prepared()
     with pytest.raises(ConfigError, match="no database selected"):
         maria.open(database=None).prepared()
-    sql(maria.look, "CREATE OR REPLACE USER clerk IDENTIFIED BY ''")
-    sql(maria.look, "GRANT SELECT ON shop.item TO clerk")
-    sql(maria.look, f"DROP TABLE IF EXISTS {MARKER_TABLE}")
+    sql(maria.observer, "CREATE OR REPLACE USER clerk IDENTIFIED BY ''")
+    sql(maria.observer, "GRANT SELECT ON shop.item TO clerk")
+    sql(maria.observer, f"DROP TABLE IF EXISTS {MARKER_TABLE}")
     with pytest.raises(ConfigError, match=f"CREATE TABLE IF NOT EXISTS shop.{MARKER_TABLE}"):
         maria.open(user="clerk").prepared()
     maria.open(user="clerk", has_markers=False).prepared()
-    sql(maria.look, "DROP USER clerk")
+    sql(maria.observer, "DROP USER clerk")

@@ -21,7 +21,7 @@ from coordlib.errors import ConfigError, FlavourError, UsageError
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import AsyncBranch, BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import BranchName
-from tests.support.databases import INSERT, Postgres, names, opened, sql, when_free
+from tests.support.databases import INSERT, Postgres, branch_arguments, opened, retry_while_busy, sql
 
 
 def _one(connection: psycopg.Connection[Any], text: str, *parameters: object) -> Any:
@@ -95,7 +95,7 @@ def test_a_serialization_failure_is_a_conflict_but_a_constraint_violation_is_not
 
 
 def test_write_skew_between_serializable_branches_fails_one_vote_with_a_conflict(postgres: Postgres) -> None:
-    postgres.look.execute("INSERT INTO item VALUES ('a'), ('b')")
+    postgres.observer.execute("INSERT INTO item VALUES ('a'), ('b')")
     branches = [postgres.begin(), postgres.begin()]
     for branch in branches:
         branch.connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
@@ -122,12 +122,12 @@ def test_the_statement_timeout_is_only_shortened_and_then_restored(postgres: Pos
 
 
 def test_a_stalled_application_loses_its_locks_at_the_timeout(postgres: Postgres) -> None:
-    postgres.look.execute("INSERT INTO item VALUES ('a')")
+    postgres.observer.execute("INSERT INTO item VALUES ('a')")
     branch = postgres.begin()
     branch.connection.execute("SELECT * FROM item FOR UPDATE")
     assert _one(branch.connection, "SHOW idle_in_transaction_session_timeout") == "30s"
     branch.connection.execute("SET LOCAL idle_in_transaction_session_timeout = 50")  # simulate the timeout expiring
-    postgres.look.execute("DELETE FROM item")  # waits until the lock is free
+    postgres.observer.execute("DELETE FROM item")  # waits until the lock is free
     with pytest.raises(BranchFailed):
         branch.prepare()
 
@@ -160,7 +160,7 @@ def test_the_applications_connection_stays_open_after_a_refused_commit(postgres:
 
 def test_a_connection_in_autocommit_mode_cannot_be_enlisted(postgres: Postgres) -> None:
     with pytest.raises(UsageError, match="autocommit"):
-        postgres.enlist(postgres.look)
+        postgres.enlist(postgres.observer)
 
 
 # -- recovery
@@ -180,7 +180,7 @@ def test_recovery_ignores_other_databases_and_transactions_that_coordlib_did_not
 
 
 def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> None:
-    gone = PreparedBranch(*names(postgres.resource)[:2], "")
+    gone = PreparedBranch(*branch_arguments(postgres.resource)[:2], "")
     assert postgres.resource.finish(gone, True) is Finish.HAZARD
     assert postgres.resource.finish(gone, False) is Finish.HAZARD
 
@@ -278,7 +278,7 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
     def interrupted(*arguments: Any) -> None:
         if left[0]:
             # PostgreSQL ignores a cancel request that arrives before the statement does.
-            while left[0] == times and _one(postgres.look, state, session) != "active":
+            while left[0] == times and _one(postgres.observer, state, session) != "active":
                 pass
             left[0] -= 1
             raise KeyboardInterrupt
@@ -325,7 +325,7 @@ def test_a_commit_whose_answer_was_not_read_is_repeated(postgres: Postgres) -> N
     with pytest.raises(KeyboardInterrupt):
         stages.throw(KeyboardInterrupt)
     assert branch.in_stages("commit") is None
-    when_free(branch.commit)
+    retry_while_busy(branch.commit)
     assert postgres.rows() == ["a"]
 
 
@@ -368,7 +368,7 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
 
 def test_a_branch_votes_no_when_max_prepared_transactions_is_reached(postgres: Postgres) -> None:
     branches = []
-    limit = _one(postgres.look, "SHOW max_prepared_transactions")
+    limit = _one(postgres.observer, "SHOW max_prepared_transactions")
     resource = postgres.open(connections_max=int(limit) + 1)
     with pytest.raises(BranchFailed, match="maximum number of prepared transactions"):
         for number in range(int(limit) + 1):
@@ -412,12 +412,12 @@ def test_a_server_that_cannot_prepare_is_refused() -> None:
     with PostgreSQLServer(max_prepared_transactions=0) as server:
         resource = opened(PostgreSQL("orders", server.dsn()))
         with pytest.raises(ConfigError, match="max_prepared_transactions = 0"):
-            resource.begin(*names(resource))
+            resource.begin(*branch_arguments(resource))
         server.kill()
         server._settings["max_prepared_transactions"] = 5
         server.start()
         with pytest.raises(ConfigError, match="fsync = off"):
-            resource.begin(*names(resource))
+            resource.begin(*branch_arguments(resource))
         throw_away = opened(PostgreSQL("orders", server.dsn(), is_durable=False))
         assert throw_away.prepared() == []
         throw_away.close()
@@ -434,14 +434,14 @@ def test_an_unprivileged_user_cannot_finish_another_users_branch(postgres: Postg
     branch = postgres.written()
     branch.prepare()
     (found,) = postgres.resource.prepared()
-    postgres.look.execute("DROP ROLE IF EXISTS clerk")
-    postgres.look.execute("CREATE ROLE clerk LOGIN")
+    postgres.observer.execute("DROP ROLE IF EXISTS clerk")
+    postgres.observer.execute("CREATE ROLE clerk LOGIN")
     unprivileged = postgres.open(user="clerk")
     assert unprivileged.prepared() == [found]
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         unprivileged.finish(found, True)
     branch.rollback()
-    postgres.look.execute("DROP ROLE clerk")
+    postgres.observer.execute("DROP ROLE clerk")
 
 
 def test_prepared_statements_are_disabled_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -452,7 +452,7 @@ def test_prepared_statements_are_disabled_behind_a_pooler(postgres: Postgres, mo
         resource = postgres.open(**parameters)
         postgres.begin(resource).rollback()  # so that the next branch gets a connection from the pool
         with postgres.connect() as own:
-            enlisted = resource.enlist(own, *names(resource))
+            enlisted = resource.enlist(own, *branch_arguments(resource))
             counts = []
             for branch in (postgres.begin(resource), enlisted):
                 for _ in range(8):
@@ -500,13 +500,13 @@ def test_async_branches_commit_roll_back_vote_and_reuse_connections(postgres: Po
             with pytest.raises(FlavourError, match="await"):
                 blocking()
         async with await psycopg.AsyncConnection.connect(postgres.conninfo) as own:
-            enlisted = await postgres.resource.aenlist(own, *names(postgres.resource))
+            enlisted = await postgres.resource.aenlist(own, *branch_arguments(postgres.resource))
             await own.execute("INSERT INTO item VALUES ('d')")
             await enlisted.aprepare()
             await enlisted.acommit()
             assert not own.closed
         with pytest.raises(FlavourError):
-            await postgres.resource.aenlist(object(), *names(postgres.resource))  # type: ignore[arg-type]
+            await postgres.resource.aenlist(object(), *branch_arguments(postgres.resource))  # type: ignore[arg-type]
 
     asyncio.run(scenario())
     assert postgres.rows() == ["a", "b", "d"]

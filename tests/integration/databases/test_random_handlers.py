@@ -23,7 +23,7 @@ from sqlalchemy.util import greenlet_spawn
 
 import coordlib
 from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
-from tests.support.databases import Either, sql
+from tests.support.databases import AnyDatabase, sql
 
 Steps = list[tuple[int, str]]
 """A handler, as pairs of a session's number and the name of an action."""
@@ -97,7 +97,7 @@ def handle(engine: Engine, steps: Steps) -> list[object]:
 class Comparison:
     """Two engines for one database, of which only the second is registered."""
 
-    def __init__(self, db: Either, driver: str, stack: ExitStack) -> None:
+    def __init__(self, db: AnyDatabase, driver: str, stack: ExitStack) -> None:
         self.db = db
         self.is_postgresql = driver != "pymysql"
         self._runner = stack.enter_context(asyncio.Runner())
@@ -112,11 +112,11 @@ class Comparison:
     def _create_schemas(self, stack: ExitStack) -> None:
         deferred, cascade = ("UNIQUE INITIALLY DEFERRED", "CASCADE") if self.is_postgresql else ("", "")
         for schema in SCHEMAS:
-            sql(self.db.look, f"CREATE SCHEMA {schema}")
-            stack.callback(sql, self.db.look, f"DROP SCHEMA {schema} {cascade}")
-            sql(self.db.look, f"CREATE TABLE {schema}.entry (id int PRIMARY KEY, code int {deferred})")
+            sql(self.db.observer, f"CREATE SCHEMA {schema}")
+            stack.callback(sql, self.db.observer, f"DROP SCHEMA {schema} {cascade}")
+            sql(self.db.observer, f"CREATE TABLE {schema}.entry (id int PRIMARY KEY, code int {deferred})")
         if self.is_postgresql:
-            sql(self.db.look, FUNCTIONS)
+            sql(self.db.observer, FUNCTIONS)
 
     def _create_engine(self, driver: str, stack: ExitStack) -> Any:
         default_schema = {
@@ -148,7 +148,7 @@ class Comparison:
         return self._runner.run(run())
 
     def take_rows(self) -> dict[str, list[Any]]:
-        return {each: sorted(sql(self.db.look, f"DELETE FROM {each}.entry RETURNING id")) for each in SCHEMAS}
+        return {each: sorted(sql(self.db.observer, f"DELETE FROM {each}.entry RETURNING id")) for each in SCHEMAS}
 
 
 def _blocking(engine: Any) -> Any:

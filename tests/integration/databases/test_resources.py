@@ -21,14 +21,14 @@ from coordlib.txn.branches import (
     Vote,
 )
 from coordlib.txn.gtid import cluster_tag
-from tests.support.databases import INSERT, Either, Postgres, names, sql, when_free
+from tests.support.databases import INSERT, AnyDatabase, Postgres, branch_arguments, retry_while_busy, sql
 
 LOST = (psycopg.OperationalError, pymysql.OperationalError)
 
 
-def test_the_classes_match_their_protocols(db: Either) -> None:
+def test_the_classes_match_their_protocols(db: AnyDatabase) -> None:
     resource: Resource = db.resource
-    branch: Branch = db.resource.begin(*names(resource))
+    branch: Branch = db.resource.begin(*branch_arguments(resource))
     assert resource is branch.resource
     assert not isinstance(branch, AsyncBranch)
     branch.rollback()
@@ -36,7 +36,7 @@ def test_the_classes_match_their_protocols(db: Either) -> None:
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
 def test_a_prepared_branch_is_listed_and_can_be_committed_or_rolled_back_idempotently(
-    db: Either, end: str, rows: list[str]
+    db: AnyDatabase, end: str, rows: list[str]
 ) -> None:
     branch = db.written()
     assert branch.prepare() is Vote.YES
@@ -48,7 +48,7 @@ def test_a_prepared_branch_is_listed_and_can_be_committed_or_rolled_back_idempot
         assert db.rows() == rows
 
 
-def test_a_rollback_before_the_vote_frees_the_connection_for_the_next_branch(db: Either) -> None:
+def test_a_rollback_before_the_vote_frees_the_connection_for_the_next_branch(db: AnyDatabase) -> None:
     branch = db.written()
     session = db.session_of(branch.connection)
     branch.rollback()
@@ -59,7 +59,7 @@ def test_a_rollback_before_the_vote_frees_the_connection_for_the_next_branch(db:
     assert db.rows() == ["in time"]
 
 
-def test_busy_or_unsuitable_connections_cannot_be_enlisted(db: Either) -> None:
+def test_busy_or_unsuitable_connections_cannot_be_enlisted(db: AnyDatabase) -> None:
     with db.connect() as own:
         sql(own, "SELECT * FROM item")
         with pytest.raises(UsageError, match="in a transaction of its own"):
@@ -67,14 +67,14 @@ def test_busy_or_unsuitable_connections_cannot_be_enlisted(db: Either) -> None:
     with pytest.raises(FlavourError):
         db.enlist(object())
     with pytest.raises(InvariantViolation):
-        db.resource.begin(*names(db.make("another")))
+        db.resource.begin(*branch_arguments(db.make("another")))
     with pytest.raises(UsageError, match="autocommit"):
         db.make(autocommit=True)
 
 
-def test_waiting_for_a_lock_ends_at_the_timeout(db: Either) -> None:
+def test_waiting_for_a_lock_ends_at_the_timeout(db: AnyDatabase) -> None:
     """The timeout also breaks deadlocks that span databases, which no single server can detect."""
-    sql(db.look, "INSERT INTO item VALUES ('a')")
+    sql(db.observer, "INSERT INTO item VALUES ('a')")
     holder = db.begin()
     sql(holder.connection, "DELETE FROM item")
     waiter = db.begin()
@@ -92,7 +92,7 @@ def test_waiting_for_a_lock_ends_at_the_timeout(db: Either) -> None:
     holder.rollback()
 
 
-def test_an_idle_connection_that_the_server_closed_is_replaced(db: Either) -> None:
+def test_an_idle_connection_that_the_server_closed_is_replaced(db: AnyDatabase) -> None:
     branch = db.begin()
     session = db.session_of(branch.connection)
     branch.rollback()
@@ -101,7 +101,7 @@ def test_an_idle_connection_that_the_server_closed_is_replaced(db: Either) -> No
     assert db.rows() == ["a"]
 
 
-def test_a_branch_that_loses_its_connection_votes_no(db: Either) -> None:
+def test_a_branch_that_loses_its_connection_votes_no(db: AnyDatabase) -> None:
     branch = db.written()
     db.disconnect(db.session_of(branch.connection))
     with pytest.raises(BranchFailed):
@@ -111,7 +111,7 @@ def test_a_branch_that_loses_its_connection_votes_no(db: Either) -> None:
 
 
 @pytest.mark.parametrize("step", ["prepare", "commit_one_phase"])
-def test_a_branch_with_an_ignored_error_votes_no(db: Either, step: str) -> None:
+def test_a_branch_with_an_ignored_error_votes_no(db: AnyDatabase, step: str) -> None:
     """After a failed statement, PostgreSQL would roll back but report success, and MariaDB would commit the rest."""
     branch = db.written()
     for name in "ab":
@@ -124,18 +124,18 @@ def test_a_branch_with_an_ignored_error_votes_no(db: Either, step: str) -> None:
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_a_branch_can_be_rolled_back_after_losing_its_connection_during_prepare(db: Either, is_done: bool) -> None:
+def test_a_branch_can_be_rolled_back_after_losing_its_connection_during_prepare(db: AnyDatabase, is_done: bool) -> None:
     branch = db.written()
     db.cut(branch, "prepare", is_done=is_done)
     with pytest.raises(LOST):
         branch.prepare()
     assert len(db.resource.prepared()) == is_done
-    when_free(branch.rollback)
+    retry_while_busy(branch.rollback)
     assert db.rows() == []
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(db: Either, is_done: bool) -> None:
+def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(db: AnyDatabase, is_done: bool) -> None:
     db.cut(branch := db.written(), "commit", is_done=is_done)
     with pytest.raises(BranchUnknown, match="may or may not"):
         branch.commit_one_phase()
@@ -144,7 +144,7 @@ def test_a_one_phase_commit_whose_connection_is_lost_has_an_unknown_outcome(db: 
 
 @pytest.mark.parametrize("step", ["commit_one_phase", "commit"])
 def test_an_error_while_cleaning_up_does_not_hide_a_commit(
-    db: Either, step: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    db: AnyDatabase, step: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     branch = db.written()
     if step == "commit":
@@ -157,44 +157,44 @@ def test_an_error_while_cleaning_up_does_not_hide_a_commit(
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-def test_a_commit_can_be_retried_after_losing_its_connection(db: Either, is_done: bool) -> None:
+def test_a_commit_can_be_retried_after_losing_its_connection(db: AnyDatabase, is_done: bool) -> None:
     branch = db.written()
     branch.prepare()
     db.cut(branch, "commit", is_done=is_done)
     with pytest.raises(LOST):
         branch.commit()
-    when_free(branch.commit)
+    retry_while_busy(branch.commit)
     assert db.rows() == ["a"]
 
 
-def test_a_prepared_branch_survives_a_server_crash(db: Either) -> None:
+def test_a_prepared_branch_survives_a_server_crash(db: AnyDatabase) -> None:
     branch = db.written()
     assert branch.prepare() is Vote.YES
     db.restart()
     assert len(db.resource.prepared()) == 1  # over a new connection; the idle one was lost
     with pytest.raises(LOST):
         branch.commit()  # on a lost connection
-    when_free(branch.commit)
+    retry_while_busy(branch.commit)
     assert db.rows() == ["a"]
 
 
 # -- recovery
 
 
-def test_another_process_finishes_the_branch_of_a_dead_one(db: Either) -> None:
+def test_another_process_finishes_the_branch_of_a_dead_one(db: AnyDatabase) -> None:
     branch = db.written()
     branch.prepare()
     branch.connection.close()
     elsewhere = db.open()
     (found,) = elsewhere.prepared()
-    assert when_free(lambda: elsewhere.finish(found, True)) is Finish.DONE
+    assert retry_while_busy(lambda: elsewhere.finish(found, True)) is Finish.DONE
     assert elsewhere.finish(found, True) is Finish.ALREADY
     assert elsewhere.finish(found, False) is Finish.HEURISTIC_COMMIT
     assert db.rows() == ["a"]
     branch.commit()  # the first process was only slow, and finds the branch committed
 
 
-def test_recovery_finds_only_branches_of_its_cluster_and_resource(db: Either) -> None:
+def test_recovery_finds_only_branches_of_its_cluster_and_resource(db: AnyDatabase) -> None:
     resources = db.resource, db.open(cluster=cluster_tag(b"other")), db.open("stock")
     branches = [db.written(str(number), resource) for number, resource in enumerate(resources)]
     for branch in branches:
@@ -208,7 +208,7 @@ def test_recovery_finds_only_branches_of_its_cluster_and_resource(db: Either) ->
     ("verb", "heuristic"), [("COMMIT", Finish.HEURISTIC_COMMIT), ("ROLLBACK", Finish.HEURISTIC_ROLLBACK)]
 )
 def test_a_branch_ended_manually_against_the_decision_is_a_heuristic_outcome(
-    db: Either, verb: str, heuristic: Finish
+    db: AnyDatabase, verb: str, heuristic: Finish
 ) -> None:
     branch = db.written()
     branch.prepare()

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 
 import coordlib
 from coordlib.databases import AsyncSQLAlchemy, PostgreSQL, SQLAlchemy
-from tests.support.databases import INSERT, Either, sql
+from tests.support.databases import INSERT, AnyDatabase, sql
 from tests.support.engines import save
 
 POSTGRESQL = 5  # BEGIN, the statement, the query for the evidence, PREPARE and COMMIT PREPARED
@@ -33,7 +33,7 @@ class CountingProxy(socketserver.ThreadingUnixStreamServer):
 
     daemon_threads = True
 
-    def __init__(self, directory: str, db: Either) -> None:
+    def __init__(self, directory: str, db: AnyDatabase) -> None:
         self.socket_path = Path(directory, db.server.socket.name)
         self.url = db.url.replace(str(db.server.directory), directory)
         self.round_trips = 0
@@ -53,7 +53,7 @@ class CountingProxy(socketserver.ThreadingUnixStreamServer):
 
 
 @pytest.fixture
-def proxy(db: Either) -> Iterator[CountingProxy]:
+def proxy(db: AnyDatabase) -> Iterator[CountingProxy]:
     with TemporaryDirectory() as directory, CountingProxy(directory, db) as proxy:
         threading.Thread(target=proxy.serve_forever, args=[0.01]).start()
         yield proxy
@@ -76,7 +76,7 @@ def set_tenant_and_commit(session: Session, name: str) -> None:
 
 @pytest.mark.parametrize(("db", "expected"), [("postgres", POSTGRESQL), ("maria", MARIADB)], indirect=["db"])
 def test_a_raw_connection_has_its_documented_cost(
-    cluster: coordlib.Cluster, db: Either, proxy: CountingProxy, expected: int
+    cluster: coordlib.Cluster, db: AnyDatabase, proxy: CountingProxy, expected: int
 ) -> None:
     resource: Any = db.register(cluster, db.make())
     is_postgresql = isinstance(resource, PostgreSQL)
@@ -102,7 +102,7 @@ def test_a_raw_connection_has_its_documented_cost(
     indirect=["db"],
 )
 def test_a_session_that_commits_once_adds_one_round_trip(
-    cluster: coordlib.Cluster, db: Either, proxy: CountingProxy, driver: str, handler: Any, raw: int
+    cluster: coordlib.Cluster, db: AnyDatabase, proxy: CountingProxy, driver: str, handler: Any, raw: int
 ) -> None:
     engine = create_engine(proxy.url.replace("psycopg", driver))
     db.stack.callback(engine.dispose)
@@ -118,7 +118,7 @@ def test_a_session_that_commits_once_adds_one_round_trip(
 @pytest.mark.parametrize("db", ["postgres"], indirect=True)
 @pytest.mark.parametrize(("driver", "raw"), [("psycopg", POSTGRESQL), ("asyncpg", POSTGRESQL + DRIVER_OVERHEAD)])
 def test_an_async_session_that_commits_once_adds_one_round_trip(
-    db: Either, proxy: CountingProxy, driver: str, raw: int
+    db: AnyDatabase, proxy: CountingProxy, driver: str, raw: int
 ) -> None:
     async def count() -> int:
         engine = create_async_engine(proxy.url.replace("psycopg", driver))

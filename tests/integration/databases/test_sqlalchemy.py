@@ -30,7 +30,7 @@ from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.databases.sqlalchemy.savepoints import PostgreSQLSavepoint
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, TransactionAborted, UsageError
 from coordlib.wire.keys import generate_secret
-from tests.support.databases import CLUSTER, Either, sql
+from tests.support.databases import CLUSTER, AnyDatabase, sql
 from tests.support.engines import Application, Order, save
 from tests.support.programs import pause
 
@@ -102,7 +102,7 @@ def test_a_connection_reports_that_its_uncommitted_changes_were_lost(app: Applic
 @on_postgresql
 def test_the_database_is_asked_whether_a_function_has_written(app: Application) -> None:
     sql(
-        app.db.look,
+        app.db.observer,
         "CREATE OR REPLACE FUNCTION add_item() RETURNS void LANGUAGE sql AS $$INSERT INTO item VALUES ('f')$$",
     )
     with app.committing():
@@ -263,7 +263,7 @@ def test_a_read_under_a_lock_is_current_or_refused_on_mariadb(app: Application) 
     with app.refusing("READ COMMITTED"), app.session() as session:
         session.scalar(COUNT)
         session.commit()
-        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        sql(app.db.observer, "INSERT INTO item VALUES ('a')")
         session.get(Order, "a", with_for_update=True)
         counts = [session.scalar(COUNT)]
         save(session, "b")
@@ -436,7 +436,7 @@ def test_a_function_that_uses_a_session_is_retried_only_on_request(app: Applicat
     Context().run(holder.acquire)
     for retries, run_count in (None, 1), (1, 2):
         runs.clear()
-        sql(app.db.look, "DELETE FROM item")
+        sql(app.db.observer, "DELETE FROM item")
         app.cluster.transactional(retries=retries, timeout=60)(work)()
         assert (len(runs), app.db.rows()) == (run_count, ["a"])
     holder.release()
@@ -458,7 +458,7 @@ def test_a_sqlite_engine_works_outside_transactions_only(cluster: coordlib.Clust
         SQLAlchemy("orders", object())  # type: ignore[arg-type]
 
 
-def test_plain_requests_do_not_start_the_cluster(db: Either, silent_port: int) -> None:
+def test_plain_requests_do_not_start_the_cluster(db: AnyDatabase, silent_port: int) -> None:
     cluster = coordlib.connect(f"tcp://127.0.0.1:{silent_port}", cluster="shop", secret=generate_secret(os.urandom))
     app = Application(cluster, db, "psycopg")
     cluster.on_commit(partial(save, app.session(twophase=True), "a"))
@@ -491,7 +491,7 @@ def test_recovery_runs_the_connect_listeners_but_leaves_the_rest_of_the_engine_a
     assert (events, engine.dialect.server_version_info) == (["connect"], None)
 
 
-def test_an_application_factory_can_run_twice_before_the_cluster_starts(db: Either) -> None:
+def test_an_application_factory_can_run_twice_before_the_cluster_starts(db: AnyDatabase) -> None:
     app = Application(coordlib.local(), db, "psycopg")
     earlier = app.session()
     app.register()
@@ -551,7 +551,7 @@ def test_connecting_to_a_server_that_never_answers_times_out(silent_port: int, d
 
 
 @pytest.mark.parametrize("db", ["postgres"], indirect=True)
-def test_the_ping_of_a_frozen_connection_times_out(cluster: coordlib.Cluster, db: Either) -> None:
+def test_the_ping_of_a_frozen_connection_times_out(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     engine = create_engine(db.url, pool_pre_ping=True)
     db.stack.callback(engine.dispose)
     orders = db.register(cluster, SQLAlchemy("orders", engine, is_durable=False, connect_timeout=1))
@@ -567,10 +567,10 @@ def test_the_ping_of_a_frozen_connection_times_out(cluster: coordlib.Cluster, db
 @pytest.mark.parametrize("app", ["pymysql"], indirect=True)
 def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Application) -> None:
     sql(
-        app.db.look,
+        app.db.observer,
         "CREATE OR REPLACE FUNCTION write_item() RETURNS INT BEGIN INSERT INTO item VALUES ('hidden'); RETURN 1; END",
     )
-    sql(app.db.look, "CREATE OR REPLACE VIEW writer AS SELECT write_item()")
+    sql(app.db.observer, "CREATE OR REPLACE VIEW writer AS SELECT write_item()")
     with app.committing(), app.engine.begin() as connection:
         connection.execute(text("SELECT * FROM writer"))
     assert app.db.rows() == ["hidden"]
@@ -583,5 +583,5 @@ def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled
         session.rollback()
         assert session.scalar(text("SELECT name FROM item")) is None
         session.commit()
-        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        sql(app.db.observer, "INSERT INTO item VALUES ('a')")
         assert session.scalar(text("SELECT name FROM item")) == "a"

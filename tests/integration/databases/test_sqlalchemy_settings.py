@@ -23,18 +23,18 @@ LOCAL = text("SET LOCAL search_path = tenant")
 @pytest.fixture(autouse=True)
 def tenant(app: Application) -> Iterator[None]:
     sql(
-        app.db.look,
+        app.db.observer,
         "CREATE SCHEMA tenant; CREATE TABLE tenant.item (LIKE item); CREATE FUNCTION tenant.choose() RETURNS text "
         "LANGUAGE sql AS $$SELECT set_config('search_path', 'tenant', true)$$",
     )
     yield
     app.db.stack.close()
-    sql(app.db.look, "DROP SCHEMA tenant CASCADE")
+    sql(app.db.observer, "DROP SCHEMA tenant CASCADE")
 
 
 def rows(app: Application) -> tuple[list[str], list[str]]:
     """Return the rows in the tenant's schema, and those in the public schema."""
-    return [name for (name,) in sql(app.db.look, "SELECT name FROM tenant.item ORDER BY 1")], app.db.rows()
+    return [name for (name,) in sql(app.db.observer, "SELECT name FROM tenant.item ORDER BY 1")], app.db.rows()
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_a_read_only_mode_ends_at_the_provisional_commit(app: Application) -> No
 
 def test_a_deferred_trigger_does_not_run_with_another_search_path(app: Application) -> None:
     sql(
-        app.db.look,
+        app.db.observer,
         "CREATE TABLE tenant.event (n int); CREATE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS "
         "$$BEGIN INSERT INTO item VALUES ('audit'); RETURN NULL; END$$; CREATE CONSTRAINT TRIGGER audit AFTER INSERT "
         "ON tenant.event INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION tenant.audit()",
@@ -179,7 +179,7 @@ def test_a_handler_cannot_retry_a_serialization_failure_on_the_old_snapshot(app:
     order = save(session := app.session(), "a")
     with app.refusing("could not serialize"):
         session.refresh(order)
-        sql(app.db.look, "UPDATE item SET name = 'b'")
+        sql(app.db.observer, "UPDATE item SET name = 'b'")
         with pytest.raises(OperationalError):
             session.execute(text("DELETE FROM item"))
         session.rollback()
@@ -195,8 +195,8 @@ def test_an_advisory_lock_around_a_provisional_commit_is_kept_until_the_real_one
 
     with app.committing():
         app.call(handler)
-        assert sql(app.db.look, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
-    assert sql(app.db.look, "SELECT pg_try_advisory_xact_lock(7), name FROM item") == [(True, "a")]
+        assert sql(app.db.observer, "SELECT pg_try_advisory_xact_lock(7)") == [(False,)]
+    assert sql(app.db.observer, "SELECT pg_try_advisory_xact_lock(7), name FROM item") == [(True, "a")]
 
 
 def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an_advisory_lock(
@@ -216,7 +216,7 @@ def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an
 @pytest.mark.parametrize("is_last", [False, True])
 def test_a_rollback_undoes_a_write_that_is_hidden_in_a_view(app: Application, is_last: bool) -> None:
     sql(
-        app.db.look,
+        app.db.observer,
         "CREATE FUNCTION tenant.write() RETURNS text LANGUAGE sql AS $$INSERT INTO item VALUES ('hidden') RETURNING "
         "name$$; CREATE VIEW tenant.writer AS SELECT tenant.write()",
     )
@@ -250,7 +250,7 @@ def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Appli
     app.register(isolation_level="REPEATABLE READ")
     with app.committing(), app.session() as session:
         session.execute(text("LOCK TABLE tenant.item"))
-        sql(app.db.look, "INSERT INTO item VALUES ('a')")
+        sql(app.db.observer, "INSERT INTO item VALUES ('a')")
         assert session.scalar(text("SELECT name FROM item")) == "a"
 
 

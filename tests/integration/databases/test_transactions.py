@@ -34,7 +34,7 @@ from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
 from coordlib.databases.sqlite import SQLite
 from coordlib.errors import ConfigError, ResourceNotTwoPhase, TransactionAborted, UsageError
 from coordlib.txn.commit import Unfinished
-from tests.support.databases import INSERT, Either, Maria, Postgres
+from tests.support.databases import INSERT, AnyDatabase, Maria, Postgres
 from tests.support.interruption import Signal
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
@@ -50,7 +50,7 @@ def bills(cluster: coordlib.Cluster, maria: Maria) -> MariaDB:
     return maria.register(cluster, maria.make("bills"))
 
 
-def register_engine(cluster: coordlib.Cluster, db: Either, name: str = "orm", **options: Any) -> SQLAlchemy:
+def register_engine(cluster: coordlib.Cluster, db: AnyDatabase, name: str = "orm", **options: Any) -> SQLAlchemy:
     engine = create_engine(db.url, **options)
     db.stack.callback(engine.dispose)
     return db.register(cluster, SQLAlchemy(name, engine, is_durable=False))
@@ -448,7 +448,7 @@ def test_a_lock_asks_an_asynchronous_connection_for_its_snapshot(postgres: Postg
         asyncio.run(main(orders))
 
 
-def test_an_exhausted_sqlalchemy_pool_aborts_the_transaction(cluster: coordlib.Cluster, db: Either) -> None:
+def test_an_exhausted_sqlalchemy_pool_aborts_the_transaction(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     orm = register_engine(cluster, db, pool_size=1, max_overflow=0, pool_timeout=0.05)
     add = text("INSERT INTO item VALUES (:name)")
     with pytest.raises(PoolTimeout), orm.engine.connect(), cluster.transaction() as tx:

@@ -23,7 +23,7 @@ from coordlib.databases.postgresql.resource import PostgreSQL
 from coordlib.databases.sqlite import SQLite
 from coordlib.databases.watchdog import Watchdog
 from coordlib.txn.branches import BranchFailed, Vote
-from tests.support.databases import Clock, Postgres, names, opened, stopped, when_free
+from tests.support.databases import Clock, Postgres, branch_arguments, opened, retry_while_busy, stopped
 from tests.support.forking import in_child
 from tests.support.programs import until
 
@@ -112,7 +112,7 @@ def test_a_commit_can_be_retried_if_the_server_hangs_after_the_vote(postgres: Po
     assert branch.prepare() is Vote.YES
     with stopped(postgres.session_of(branch.connection), clock), pytest.raises(psycopg.OperationalError):
         branch.commit()
-    when_free(branch.commit)
+    retry_while_busy(branch.commit)
     assert postgres.rows() == ["a"]
 
 
@@ -140,7 +140,7 @@ def test_a_slow_connect_function_times_out_and_its_late_connection_is_closed(kin
 
     resource = Late("db", connect=may_connect.wait, connect_timeout=0.01)
     with pytest.raises((psycopg.OperationalError, pymysql.OperationalError), match="timed out"):
-        resource.begin(*names(resource))
+        resource.begin(*branch_arguments(resource))
     may_connect.set()
     is_closed.wait()
 
@@ -152,7 +152,7 @@ def test_after_the_timeout_no_further_idle_connection_is_tried(postgres: Postgre
     for branch in branches:
         branch.rollback()
     with stopped(newest, clock), ThreadPoolExecutor(1) as pool:
-        beginning = pool.submit(postgres.resource.begin, *names(postgres.resource, 0))
+        beginning = pool.submit(postgres.resource.begin, *branch_arguments(postgres.resource, 0))
         while not wait([beginning], 0.05).done:
             clock.now += 1
     assert isinstance(beginning.exception(), psycopg.OperationalError)
@@ -161,7 +161,7 @@ def test_after_the_timeout_no_further_idle_connection_is_tried(postgres: Postgre
 def test_sqlite_statements_are_interrupted_after_the_timeout(tmp_path: Path) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
     with closing(SQLite("notes", tmp_path / "db")) as notes:
-        branch = notes.begin(*names(notes, 0))
+        branch = notes.begin(*branch_arguments(notes, 0))
         for _ in range(2):
             with pytest.raises(sqlite3.OperationalError, match="interrupted"):
                 branch.session.execute(endless)

@@ -13,7 +13,7 @@ from tests.support.linearizability.search import find_order
 __all__ = ["explain"]
 
 _STEPS_MAX: Final = 500_000
-_SHOWN_MAX: Final = 30  # operations, about one screen
+_SHOWN_MAX: Final = 30  # the number of operations that fit on about one screen
 
 
 def explain(

@@ -13,7 +13,7 @@ from coordlib.databases.base import Failures
 from coordlib.databases.sqlite import SQLite, SQLiteBranch
 from coordlib.errors import ConfigError, UsageError
 from coordlib.txn.branches import AsyncBranch, BranchFailed, BranchUnknown, PreparedBranch
-from tests.support.databases import CLUSTER, names, new_gtid
+from tests.support.databases import CLUSTER, branch_arguments, new_gtid
 
 in_each_journal_mode = pytest.mark.parametrize("path", ["wal", "delete", "truncate"], indirect=True)
 
@@ -35,7 +35,7 @@ def ledger(path: Path) -> Iterator[SQLite]:
 
 
 def _begin(resource: SQLite) -> SQLiteBranch:
-    return resource.begin(*names(resource))
+    return resource.begin(*branch_arguments(resource))
 
 
 def _written(resource: SQLite, name: str = "a") -> SQLiteBranch:
@@ -179,7 +179,7 @@ def test_waiting_for_other_writers_ends_at_the_timeout(ledger: SQLite) -> None:
     """Nothing was begun then, and the transaction may succeed the next time."""
     holder = _written(ledger)
     with pytest.raises(sqlite3.OperationalError, match="locked") as locked:
-        ledger.begin(*names(ledger, seconds=0.01))
+        ledger.begin(*branch_arguments(ledger, seconds=0.01))
     assert ledger.is_conflict(locked.value)
     holder.rollback()
 

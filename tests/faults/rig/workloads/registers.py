@@ -130,7 +130,7 @@ class _Worker:
         return how in self._work._sabotage and self._count % every == 0
 
     def next_value(self) -> str:
-        """Return a unique value."""
+        """Return a value that no thread has used before."""
         self._count += 1
         return f"{self.client}:{self._count}"
 
