@@ -53,7 +53,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
 PURE_PACKAGES = "raft machine eventual wire node/gossip node/network node/raft_log"
 PURE_MODULES = {
     "node": "effects membership ordered_log timers",
-    "node/client": "kernel local_queries session",
+    "node/client": "kernel local_queries lock_expiries lock_notices session",
     "node/member": "backup group kernel leadership local_queries log_clock owners profiles requests",
     "node/etcd_log": "events eventual jobs kernel keyring layout log peers records requests",
     "txn": "advisory branches calls commit exports gtid outcomes participants recovery service service_branches "

@@ -1,0 +1,87 @@
+"""The leader's notices that a lock was granted or broken, and the requests that wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from coordlib import cbor
+from coordlib.errors import (
+    CoordError,
+)
+from coordlib.machine import commands
+from coordlib.machine.locks import AcquisitionState
+from coordlib.operations.request import (
+    Request,
+    SessionView,
+)
+from coordlib.wire.messages import (
+    RequestKind,
+)
+
+__all__ = ["LockNotices"]
+
+NOTICES_MAX: Final = 256
+"""
+The maximum number of the leader's notices about granted or broken locks that a client remembers.
+
+Dropping an older notice only causes a delay. A waiting client eventually asks the leader about its lock, and the leader
+repeats its notices about broken locks.
+"""
+
+
+class LockNotices:
+    """
+    The part of a client that passes each notice on to the lock's waiter or holder.
+
+    The notices themselves are stored in the `SessionView`, because application threads read them too.
+
+    Args:
+        answer: Completes a waiting request with the given reply.
+    """
+
+    def __init__(self, answer: Callable[[Request, bytes], None]) -> None:
+        self._answer = answer
+        self._waits: dict[int, Request] = {}  # by sequence
+
+    def add_wait(self, wait: Request, view: SessionView) -> bool:
+        """Answer `wait` as soon as its lock is granted. Return True if the notice has yet to arrive."""
+        self._waits[wait.sequence] = wait
+        if wait.sequence not in view.notices:
+            return True
+        self._end_wait(wait, view)
+        return False
+
+    def discard_wait(self, request: Request) -> None:
+        """Stop tracking `request`, if it is waiting for a notice."""
+        if self._waits.get(request.sequence) is request:
+            del self._waits[request.sequence]
+
+    def receive(self, body: bytes, view: SessionView) -> Request | None:
+        """
+        Record a notice and answer the lock's waiter. If a held lock was broken, return a request that wakes its holder.
+
+        A notice states a committed fact, so it does no harm if it is late, repeated, or sent by a deposed leader.
+        """
+        try:
+            session, sequence, token, is_broken = map(int, commands.decode_reply(body)[:4])
+        except (CoordError, ArithmeticError, TypeError, ValueError):
+            return None
+        if session != view.session_id:
+            return None
+        view.notices[sequence] = max((token, bool(is_broken)), view.notices.get(sequence, (0, False)))
+        if sequence in self._waits:
+            self._end_wait(self._waits[sequence], view)
+        # Do this after storing the notice, because a caller first registers its new grant and then reads the notices.
+        grant = view.grants.get(sequence)
+        if len(view.notices) > NOTICES_MAX:
+            del view.notices[next(iter(view.notices))]
+        if not is_broken or grant is None:
+            return None
+        news = Request(RequestKind.WAIT, b"")
+        news.wake = grant.broken
+        return news
+
+    def _end_wait(self, wait: Request, view: SessionView) -> None:
+        token, _ = view.notices[wait.sequence]
+        self._answer(wait, cbor.encode((0, AcquisitionState.HELD, token, 0)))
