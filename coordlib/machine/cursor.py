@@ -1,9 +1,16 @@
 """The state that a member keeps during a scan of a map, so that every page comes from the same revision."""
 
-from coordlib.machine.history import Rewind
-from coordlib.machine.table import TableView
+from collections import OrderedDict
+from collections.abc import Mapping
 
-__all__ = ["MapCursor"]
+from coordlib.machine.history import History, Rewind
+from coordlib.machine.kind import Context
+from coordlib.machine.map_histories import MapHistories
+from coordlib.machine.table import BytesTable, TableView
+
+__all__ = ["MapCursor", "MapCursors"]
+
+CURSORS_BYTES_MAX = 64 * 1024 * 1024  # the total that cursors may retain as their maps change
 
 
 class MapCursor:
@@ -25,3 +32,71 @@ class MapCursor:
         if self.rewind:
             self.rewind.table.views[0].close()
             self.rewind.table.clear()
+
+
+class MapCursors:
+    """The open cursors of a node, by map and revision. They only read the maps and their histories."""
+
+    def __init__(self, context: Context, maps: Mapping[bytes, BytesTable], histories: MapHistories) -> None:
+        self._context = context
+        self._maps = maps
+        self._histories = histories
+        self._cursors: OrderedDict[tuple[bytes, int], MapCursor] = OrderedDict()
+
+    def __len__(self) -> int:
+        return len(self._cursors)
+
+    def as_of(self, name: bytes, revision: int, latest: int) -> BytesTable | TableView | None:
+        """
+        Return the map as of `revision`, or None if that view is still being rebuilt and the caller should retry.
+
+        Args:
+            latest: The revision of the map's last change, or 0 if the map is empty.
+
+        Raises:
+            UsageError, RevisionCompacted: See `Maps.versions`.
+        """
+        cursor = self._cursors.get((name, revision))
+        if cursor is None:
+            if revision != latest:
+                self._histories.check_revision(name, revision)
+                history = self._histories.by_name.get(name)
+                if history is not None and history.revision > revision:
+                    cursor = self._open(name, revision, history)
+            if cursor is None:
+                return self._maps.get(name) or BytesTable(self._context)
+        self._cursors.move_to_end((name, revision))
+        cursor.used_ms = self._context.now_ms
+        if cursor.rewind is None:
+            return cursor.view
+        is_done = cursor.rewind.step()
+        if is_done is None:
+            self._cursors.pop((name, revision)).close()
+            self._histories.check_revision(name, revision)
+        return cursor.rewind.table if is_done else None
+
+    def keep(self, name: bytes, revision: int) -> None:
+        """Preserve the view that `as_of` has just returned, because the caller will ask for another page."""
+        if (name, revision) not in self._cursors:
+            self._open(name, revision)
+
+    def _open(self, name: bytes, revision: int, history: History | None = None) -> MapCursor:
+        """
+        Open a cursor on a map, closing the least recently used cursor if too many are open.
+
+        If `history` is given, the cursor uses it to reconstruct the map as of `revision`.
+        """
+        while len(self._cursors) >= self._context.scans_max:
+            self._cursors.popitem(last=False)[1].close()
+        view = (self._maps.get(name) or BytesTable(self._context)).view()
+        rewind = Rewind(view, history, revision) if history else None
+        cursor = self._cursors[name, revision] = MapCursor(view, self._context.now_ms, rewind)
+        return cursor
+
+    def close(self, unused_since_ms: int | None) -> None:
+        """Close the cursors that are unused or retain too much memory, or all of them if no time is given."""
+        held_bytes = 0
+        for key, cursor in reversed(list(self._cursors.items())):  # most recently used first
+            held_bytes += cursor.held_bytes
+            if unused_since_ms is None or cursor.used_ms < unused_since_ms or held_bytes > CURSORS_BYTES_MAX:
+                self._cursors.pop(key).close()

@@ -161,7 +161,7 @@ class Machine:
     @property
     def size_bytes(self) -> int:
         """The approximate memory used by the data and its history."""
-        return self._context.size_bytes + self.kind(Maps).history_bytes
+        return self._context.size_bytes + self.kind(Maps).histories.size_bytes
 
     @property
     def elapsed_ms(self) -> int:

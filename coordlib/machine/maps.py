@@ -6,14 +6,13 @@ revision at which its effect can be read. A map exists only while it has a key, 
 
 A record consists of ``>QQQ`` (create revision, mod revision, version) followed by the value. Values are compared as
 bytes.
+
+`map_histories` keeps the past changes, `map_changes` serves watches from them, and `cursor` supports paged reads.
 """
 
 import struct
-from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping, Sequence
-from functools import lru_cache
-from heapq import merge, nsmallest
-from itertools import islice, repeat
+from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
@@ -31,17 +30,19 @@ from coordlib.machine.commands import (
     query,
     write,
 )
-from coordlib.machine.cursor import MapCursor
+from coordlib.machine.cursor import MapCursors
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryEntry, ExpiryIndex
-from coordlib.machine.gaps import Gaps, check_not_lost
-from coordlib.machine.history import DROPS_MAX, SHRINK_BYTES_MAX, ChangeFields, History, Rewind
+from coordlib.machine.gaps import Gaps
+from coordlib.machine.history import History
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, RESERVED_MAPS, exceeded
 from coordlib.machine.map_arguments import Bound, HistorySize, Key, Names, Pairs, Value
-from coordlib.machine.table import BytesTable, Table, TableView
+from coordlib.machine.map_changes import MapChanges
+from coordlib.machine.map_histories import MapHistories
+from coordlib.machine.table import BytesTable, Table
 
-__all__ = ["NAME_SEPARATOR", "VALUE_AT", "Maps"]
+__all__ = ["VALUE_AT", "Maps"]
 
 _REVISIONS = struct.Struct(">QQQ")
 VALUE_AT = _PREFIX = _REVISIONS.size  # where the value begins in a record
@@ -52,10 +53,6 @@ PAGE_BYTES_MAX = 1024 * 1024
 ENDED_MAX = 256  # keys in one `tidy`
 _LOOKBACK_MAX = 10_000  # changes that a condition may scan; takes about 1 ms
 _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
-CURSORS_BYTES_MAX = 64 * 1024 * 1024  # the total that cursors may retain as their maps change
-NAME_SEPARATOR = b"\xff"  # this byte never occurs in UTF-8
-_RECENT_MAX = 1024  # changes; a query that is further behind must check each of its maps
-_TOPICS_MAX = 16  # a query on more maps than this uses the single topic "maps"
 
 
 class _Expiring(NamedTuple):
@@ -75,16 +72,6 @@ Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
 """The values to write, by map and key. A value of None deletes the key."""
 
 
-@lru_cache(maxsize=32)
-def _split_names(names: bytes) -> frozenset[bytes]:
-    """
-    Split joined map names.
-
-    The result is cached, because clients repeatedly ask for the same, possibly long, list.
-    """
-    return frozenset(names.split(NAME_SEPARATOR))
-
-
 class Maps(Kind):
     """The replicated state of all maps, including their histories and expiring keys."""
 
@@ -94,14 +81,11 @@ class Maps(Kind):
         super().__init__(context)
         self.maps: dict[bytes, BytesTable] = {}
         self.revisions: dict[bytes, int] = {}  # the revision of each map's last change
-        self.histories: dict[bytes, History] = {}  # including those of maps that are now empty
-        self.history_bytes = 0  # of all histories together
+        self.histories = MapHistories(context, self.maps)
         self.expiries = ExpiryIndex(context, RESERVED_MAPS)
-        self.forgotten = 0  # the latest revision in any history that has been discarded
         self.cleared: dict[bytes, bytes] = {}  # map -> the first key that may have an obsolete expiry
-        self.gaps: Gaps = []  # in revisions
-        self._cursors: OrderedDict[tuple[bytes, int], MapCursor] = OrderedDict()
-        self._recent: deque[tuple[int, bytes]] = deque(maxlen=_RECENT_MAX)  # revision, map; not replicated
+        self._cursors = MapCursors(context, self.maps, self.histories)
+        self._changes = MapChanges(context, self.histories, self._was_unchanged)
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -180,11 +164,8 @@ class Maps(Kind):
             table.clear()
             if self.expiries.keys_of(name, b"", 1):
                 self.cleared[name] = b""
-            history = self.histories[name]
-            self.history_bytes -= history.size_bytes
-            self.histories[name] = History(index, history.changes_max, history.age_ms_max)
-            self.context.reclaimer.add(history.parts())
-            self._announce(name, None)
+            self.histories.reset(name)
+            self._changes.announce(name, None)
         return count, index
 
     @command(40, KeyRole.CLIENT)
@@ -211,24 +192,12 @@ class Maps(Kind):
         Raises:
             QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
         """
-        changes_default, age_default = self._default_history
-        settings = (
-            changes_default if changes_max is None else changes_max,
-            age_default if age_ms_max is None else age_ms_max,
-        )
-        if settings != self._default_history:
-            self._check_keep_history(name, changes_max, age_ms_max)
-        history = self.histories.get(name) or self._begin_history(name)
-        history.configure(*settings)
-        if not history.count and self._is_defunct(name):
-            self._forget(name)
+        self.histories.configure(name, changes_max, age_ms_max)
         return (self.context.index,)
 
     @keep_history.before_append
     def _check_keep_history(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
-        others = sum([each != name and not self._is_defunct(each) for each in self.histories])
-        if others >= 2 * self.context.limits.maps_max:
-            raise exceeded("maps_max", self.context.limits.maps_max, others + 1)
+        self.histories.check_may_configure(name)
 
     @command(45, KeyRole.MEMBER)
     def limit_history(self, size_bytes: HistorySize) -> Reply:
@@ -349,18 +318,7 @@ class Maps(Kind):
             self._expire(*place)
         if self.cleared:
             self._drop_obsolete_expiries(min(self.cleared))
-        self._shrink_histories()
-        dropped = 0
-        for name, history in sorted(self.histories.items()):
-            due_ms = history.due_ms()
-            if due_ms is not None and due_ms <= now_ms:
-                before = history.count
-                self.history_bytes -= history.drop_due(now_ms)
-                dropped += before - history.count
-                if not history.count and self._is_defunct(name):
-                    self._forget(name)
-                if dropped >= DROPS_MAX:
-                    break
+        self.histories.tidy(now_ms)
         return ()
 
     def _drop_obsolete_expiries(self, name: bytes) -> None:
@@ -374,8 +332,8 @@ class Maps(Kind):
 
     def due_ms(self) -> int | None:
         """Return the elapsed time at which `tidy` next needs to run, or None if nothing is pending."""
-        times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.values()]]
-        if self.cleared or self.history_bytes > self.context.limits.history_size_bytes_max:
+        times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.by_name.values()]]
+        if self.cleared or self.histories.size_bytes > self.context.limits.history_size_bytes_max:
             times.append(self.context.now_ms)
         return min([time for time in times if time is not None], default=None)
 
@@ -418,9 +376,9 @@ class Maps(Kind):
         To be safe, return False if the changes since `revision` are too numerous to check or are no longer in the
         history.
         """
-        history = self.histories.get(name)
+        history = self.histories.by_name.get(name)
         if history is None:
-            return self.forgotten <= revision
+            return self.histories.forgotten <= revision
         if history.compacted > revision or history.count_after(revision) > _LOOKBACK_MAX:
             return False
         return not history.has_changed(revision, start, stop)
@@ -517,7 +475,8 @@ class Maps(Kind):
                 elif len(self.expiries):
                     self.expiries.discard(name, key)
                 self.revisions[name] = index
-                self._record_change(name, key, new, old)
+                self._changes.announce(name, key)
+                self.histories.add(name, key, new, old)
 
     def _new_expiry(self, name: bytes, key: bytes, new: _Expiring) -> ExpiryEntry | None:
         """Return the expiry that `key` will have once `new` is written, or None if the key will be permanent."""
@@ -625,8 +584,9 @@ class Maps(Kind):
         Raises:
             UsageError, RevisionCompacted: See `versions`.
         """
-        wanted = self.revisions.get(name, 0) if revision is None else revision
-        source = self._as_of(name, wanted)
+        latest = self.revisions.get(name, 0)
+        wanted = latest if revision is None else revision
+        source = self._cursors.as_of(name, wanted, latest)
         if source is None:
             return wanted, True, []
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
@@ -637,8 +597,7 @@ class Maps(Kind):
                 break
             size += len(key) + (0 if is_keys_only else len(record) - _PREFIX)
             if count == self.context.scan_items_max or (size > limit_bytes and page):
-                if (name, wanted) not in self._cursors:
-                    self._open_cursor(name, wanted)
+                self._cursors.keep(name, wanted)
                 return wanted, True, page
             page.append(key)
             if not is_keys_only:
@@ -652,54 +611,11 @@ class Maps(Kind):
 
         See `versions` for the errors.
         """
-        source = self._as_of(name, revision)
+        source = self._cursors.as_of(name, revision, self.revisions.get(name, 0))
         return (None if source is None else len(source),)
 
-    def _as_of(self, name: bytes, revision: int) -> BytesTable | TableView | None:
-        """
-        Return the map as of `revision`, or None if that view is still being rebuilt and the caller should retry.
-
-        Raises:
-            UsageError, RevisionCompacted: See `versions`.
-        """
-        cursor = self._cursors.get((name, revision))
-        if cursor is None:
-            if revision != self.revisions.get(name, 0):
-                self._check_revision(name, revision)
-                history = self.histories.get(name)
-                if history is not None and history.revision > revision:
-                    cursor = self._open_cursor(name, revision, history)
-            if cursor is None:
-                return self.maps.get(name) or BytesTable(self.context)
-        self._cursors.move_to_end((name, revision))
-        cursor.used_ms = self.context.now_ms
-        if cursor.rewind is None:
-            return cursor.view
-        is_done = cursor.rewind.step()
-        if is_done is None:
-            self._cursors.pop((name, revision)).close()
-            self._check_revision(name, revision)
-        return cursor.rewind.table if is_done else None
-
-    def _open_cursor(self, name: bytes, revision: int, history: History | None = None) -> MapCursor:
-        """
-        Open a cursor on a map, closing the least recently used cursor if too many are open.
-
-        If `history` is given, the cursor uses it to reconstruct the map as of `revision`.
-        """
-        while len(self._cursors) >= self.context.scans_max:
-            self._cursors.popitem(last=False)[1].close()
-        view = (self.maps.get(name) or BytesTable(self.context)).view()
-        rewind = Rewind(view, history, revision) if history else None
-        cursor = self._cursors[name, revision] = MapCursor(view, self.context.now_ms, rewind)
-        return cursor
-
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
-        held_bytes = 0
-        for key, cursor in reversed(list(self._cursors.items())):  # most recently used first
-            held_bytes += cursor.held_bytes
-            if unused_since_ms is None or cursor.used_ms < unused_since_ms or held_bytes > CURSORS_BYTES_MAX:
-                self._cursors.pop(key).close()
+        self._cursors.close(unused_since_ms)
 
     @query(7, KeyRole.READ_ONLY)
     def changes(
@@ -735,7 +651,7 @@ class Maps(Kind):
         up_to = self.context.index if until is None else min(until, self.context.index)
         found: list[tuple[bytes, int, int, bytes, bytes | None, bytes | None]] = []
         size = 0
-        for name, change in islice(self._changes_of(names, since, start, stop), min(skip, INT_RANGE[-1]), None):
+        for name, change in islice(self._changes.find(names, since, start, stop), min(skip, INT_RANGE[-1]), None):
             revision, time_ms, key, new, old, _, _ = change
             if revision > up_to or (found and size >= limit_bytes):
                 return min(up_to, revision - 1), found
@@ -748,71 +664,20 @@ class Maps(Kind):
         self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _: int
     ) -> bool:
         try:
-            return until is None and next(self._changes_of(names, since, start, stop), None) is None
+            return until is None and next(self._changes.find(names, since, start, stop), None) is None
         except RevisionCompacted:
             return False
 
     @changes.waits_for
     def _topics(self, names: bytes, since: int, start: bytes, stop: bytes | None, *_: object) -> Topics:
-        """
-        Return the keys, key ranges or maps in which a write should wake a waiting `changes` query.
-
-        See `_announce`.
-        """
-        wanted = _split_names(names)
-        if len(wanted) > _TOPICS_MAX:
-            return {"maps": wanted}
-        topics: Topics = {}
-        for name in sorted(wanted):
-            topics[name, None] = None
-            if stop == start + b"\0":
-                topics[name, start] = None
-            else:
-                topics[name] = start, stop
-        return topics
-
-    def _changes_of(
-        self, names: bytes, since: int, start: bytes, stop: bytes | None
-    ) -> Iterator[tuple[bytes, ChangeFields]]:
-        """Return an iterator over the matching (map name, change) pairs in log order. See `changes` for the errors."""
-        check_not_lost(self.gaps, "revision", since)
-        since = max(since, self.context.quiet.revision)
-        found: list[Iterator[tuple[bytes, ChangeFields]]] = []
-        lost: dict[bytes, int] = {}
-        for name in sorted(self._changed_since(_split_names(names), since)):
-            history = self.histories.get(name)
-            oldest = self.forgotten if history is None else history.compacted
-            if since < oldest and not (stop == start + b"\0" and self._was_unchanged(name, start, since)):
-                lost[name] = oldest
-            elif history is not None:
-                found.append(zip(repeat(name), history.since(since, start, stop)))
-        if lost:
-            oldest = max(lost.values())
-            raise RevisionCompacted(
-                f"the changes after revision {since} are no longer known, only those after {oldest}: read "
-                "the map, and continue from there",
-                revision=since,
-                oldest=oldest,
-                names=NAME_SEPARATOR.join(lost),
-            )
-        return merge(*found, key=lambda each: each[1][0])
-
-    def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
-        """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
-        if len(names) > 1 and self.forgotten <= since:
-            changed: set[bytes] = set()
-            for revision, name in reversed(self._recent):
-                if revision <= since:
-                    return names & changed
-                changed.add(name)
-        return names
+        return self._changes.topics(names, start, stop)
 
     def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
         """
         Return True if `key` is known not to have changed between revision `since` and the start of the retained
         history.
         """
-        history = self.histories.get(name)
+        history = self.histories.by_name.get(name)
         if history is None:
             return False
         _, _, record = next(history.versions(key, self._record(name, key), history.compacted))
@@ -835,8 +700,8 @@ class Maps(Kind):
                 `oldest`.
         """
         if at is not None:
-            self._check_revision(name, at)
-        history = self.histories.get(name)
+            self.histories.check_revision(name, at)
+        history = self.histories.by_name.get(name)
         rows: list[tuple[int, int | None, bytes | None]] = []
         if history is None:
             return rows, False
@@ -852,93 +717,29 @@ class Maps(Kind):
             size += _CHANGE_BYTES + len(record or b"")
         return rows, False
 
-    def _check_revision(self, name: bytes, revision: int) -> None:
-        """
-        Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if it is not in the map's history.
-        """
-        check_not_lost(self.gaps, "revision", revision)
-        present = self.context.index
-        if revision > present:
-            raise UsageError(f"revision {revision} is in the future: the present one is {present}")
-        history = self.histories.get(name)
-        oldest = self.forgotten if history is None else history.compacted
-        if revision < oldest:
-            raise RevisionCompacted(
-                f"the history of the map begins at revision {oldest}, and so revision {revision} cannot be read. See "
-                "Map.keep_history",
-                revision=revision,
-                oldest=oldest,
-            )
+    # --- state --------------------------------------------------------------------------------------------
 
-    # --- history ------------------------------------------------------------------------------------------
-
-    def _record_change(self, name: bytes, key: bytes, new: bytes | None, old: bytes | None) -> None:
-        """Add a change to the history of a map, and drop old ones if there are too many."""
-        context = self.context
-        self._announce(name, key)
-        history = self.histories.get(name)
-        if history is None:
-            history = self._begin_history(name)
-        self.history_bytes += history.add(context.index, context.date_ms, context.now_ms, key, new, old)
-        if history.count >= history.count_due:
-            self.history_bytes -= history.drop_due(context.now_ms)
-        self._shrink_histories()
-
-    def _announce(self, name: bytes, key: bytes | None) -> None:
-        """Record a change so that `changes` queries notice it. A `key` of None means that a large map was cleared."""
-        self._recent.append((self.context.index, name))
-        news = self.context.news
-        if news is not None:
-            news.setdefault("maps", []).append(name)
-            news[name, key] = []
-            if key is not None:
-                news.setdefault(name, []).append(key)
-
-    def _begin_history(self, name: bytes) -> History:
-        limits = self.context.limits
-        if len(self.histories) >= 3 * limits.maps_max:
-            ceased = [(each.revision, other) for other, each in self.histories.items() if self._is_defunct(other)]
-            for _, oldest in nsmallest(1 + limits.maps_max // 16, ceased):
-                self._forget(oldest)
-        history = self.histories[name] = History(self.forgotten, *self._default_history)
-        return history
+    # Snapshots store these two values as `FIELDS` of this class.
 
     @property
-    def _default_history(self) -> tuple[int, int]:
-        return self.context.limits.history_changes_max, self.context.limits.history_age_ms_max
+    def forgotten(self) -> int:
+        return self.histories.forgotten
 
-    def _is_defunct(self, name: bytes) -> bool:
-        """Return True if the map has neither keys nor custom settings, so that only its history remains."""
-        history = self.histories[name]
-        return name not in self.maps and (history.changes_max, history.age_ms_max) == self._default_history
+    @forgotten.setter
+    def forgotten(self, revision: int) -> None:
+        self.histories.forgotten = revision
 
-    def _forget(self, name: bytes) -> None:
-        """Discard the history of a map that no longer exists."""
-        history = self.histories.pop(name)
-        self.history_bytes -= history.size_bytes
-        self.forgotten = max(self.forgotten, history.revision)
+    @property
+    def gaps(self) -> Gaps:
+        return self.histories.gaps
 
-    def _shrink_histories(self) -> None:
-        """
-        If the histories together exceed their size limit, drop a batch of the oldest changes from the largest history.
-        """
-        maximum = self.context.limits.history_size_bytes_max
-        if self.history_bytes <= maximum:
-            return
-        wanted = max(maximum * 1023 // 1024, self.history_bytes - SHRINK_BYTES_MAX)
-        while self.history_bytes > wanted:
-            _, name = max([(history.size_bytes, name) for name, history in self.histories.items()])
-            history = self.histories[name]
-            while history.count and self.history_bytes > wanted:
-                self.history_bytes -= history.drop(1)
-            if not history.count and self._is_defunct(name):
-                self._forget(name)
-
-    # --- state --------------------------------------------------------------------------------------------
+    @gaps.setter
+    def gaps(self, gaps: Gaps) -> None:
+        self.histories.gaps = gaps
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
         """Return the maps keyed by name, their histories keyed by (name,), and the expiry index."""
-        histories = {(name,): history for name, history in sorted(self.histories.items())}
+        histories = {(name,): history for name, history in sorted(self.histories.by_name.items())}
         return {**dict(sorted(self.maps.items())), **histories, "endings": self.expiries.table}
 
     def load(self, table: Any, key: bytes, record: bytes) -> None:
@@ -947,13 +748,7 @@ class Maps(Kind):
             return
         if type(table) is list:
             (name,) = table
-            history = self.histories.get(name)
-            if history is None:
-                self.histories[name] = History.from_header(record)
-            else:
-                self.history_bytes -= history.size_bytes
-                history.load(key, record, self._record(name, key))
-                self.history_bytes += history.size_bytes
+            self.histories.load(name, key, record, self._record(name, key))
             return
         _unpack_from(record)  # raises if it is too short
         if table not in self.maps:
@@ -969,20 +764,20 @@ class Maps(Kind):
             "keys": sum(map(len, self.maps.values())),
             "keys_ending": len(self.expiries),
             "cursors": len(self._cursors),
-            "history_changes": sum([history.count for history in self.histories.values()]),
-            "history_bytes": self.history_bytes,
+            "history_changes": sum([history.count for history in self.histories.by_name.values()]),
+            "history_bytes": self.histories.size_bytes,
             "history_bytes_max": self.context.limits.history_size_bytes_max,
         }
 
     def check_invariants(self) -> None:
         invariant(all(map(len, self.maps.values())), "an empty map")
         invariant(self.maps.keys() == self.revisions.keys(), "a map without a revision, or the other way round")
-        invariant(self.maps.keys() <= self.histories.keys(), "a map without a history")
-        for name, history in self.histories.items():
+        invariant(self.maps.keys() <= self.histories.by_name.keys(), "a map without a history")
+        for name, history in self.histories.by_name.items():
             history.check_invariants(dict(self.maps[name].items()) if name in self.maps else {})
         self.expiries.check_invariants()
-        total = sum([history.size_bytes for history in self.histories.values()])
-        invariant(self.history_bytes == total, "size of all histories")
+        total = sum([history.size_bytes for history in self.histories.by_name.values()])
+        invariant(self.histories.size_bytes == total, "size of all histories")
 
     def _apply(self, changes: Changes) -> Reply:
         """Check `changes` against the limits and apply them. Return a reply that contains the revision."""
@@ -1013,7 +808,8 @@ class Maps(Kind):
         if len(self.expiries):
             self.expiries.discard(name, key)
         self.revisions[name] = self.context.index
-        self._record_change(name, key, None, record)
+        self._changes.announce(name, key)
+        self.histories.add(name, key, None, record)
         if not len(table):
             del self.maps[name], self.revisions[name]
         return record[_PREFIX:]

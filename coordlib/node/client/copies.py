@@ -26,7 +26,8 @@ from coordlib.machine import Machine, commands
 from coordlib.machine.history import split_page
 from coordlib.machine.limits import exceeded
 from coordlib.machine.machine import CURSOR_IDLE_MS_MAX
-from coordlib.machine.maps import NAME_SEPARATOR, Maps
+from coordlib.machine.map_changes import NAME_SEPARATOR
+from coordlib.machine.maps import Maps
 from coordlib.machine.table import BytesTable
 from coordlib.machine.transactions import Transactions
 from coordlib.node.client.local_queries import POLL_MS_MIN, LocalClient

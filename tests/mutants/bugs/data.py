@@ -35,7 +35,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.machine.maps:Maps._changes_of",
+                "coordlib.machine.map_changes:MapChanges.find",
                 "if since < oldest and",
                 "if since < oldest and not _mutant_hit(True) and",
             )

@@ -10,7 +10,8 @@ import pytest
 from coordlib.errors import QuotaExceeded, RevisionCompacted, UsageError
 from coordlib.machine import history
 from coordlib.machine.history import CHANGE_OVERHEAD_BYTES, DROPS_MAX, split_page
-from coordlib.machine.maps import NAME_SEPARATOR, Maps
+from coordlib.machine.map_changes import NAME_SEPARATOR
+from coordlib.machine.maps import Maps
 from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import Driver, ready, restore, snapshot
@@ -236,7 +237,7 @@ def test_maps_that_come_and_go_leave_a_limited_number_of_histories() -> None:
     for number in range(100):
         driver.run(session, Maps.put.encode(b"%d" % number, b"k", b"1"))
         driver.run(session, Maps.delete.encode(b"%d" % number, b"k"))
-        assert len(driver.machine.kind(Maps).histories) <= 60
+        assert len(driver.machine.kind(Maps).histories.by_name) <= 60
     driver.machine.check_invariants()
     assert len(changes(driver, 0)[1]) == 1
     assert len(changes(driver, driver.index - 2, name=b"99")[1]) == 2
@@ -421,7 +422,7 @@ def test_changes_are_dropped_when_they_are_too_old() -> None:
     driver.now_ms += 51
     assert tidy(driver) == 4
     assert driver.machine.counters["history_changes"] == 0
-    assert driver.machine.kind(Maps).histories.keys() == {b"lasting"}
+    assert driver.machine.kind(Maps).histories.by_name.keys() == {b"lasting"}
     assert versions(driver, b"k") == []
     assert changes(driver, 4, name=M) == (driver.index, [])
     with pytest.raises(RevisionCompacted):
@@ -451,7 +452,7 @@ def test_a_map_has_settings_of_its_own() -> None:
     driver.run(session, Maps.keep_history.encode(M, None, None))
     driver.now_ms += 100_000_000
     tidy(driver)
-    assert not driver.machine.kind(Maps).histories
+    assert not driver.machine.kind(Maps).histories.by_name
 
 
 def test_settings_of_maps_without_keys_are_limited() -> None:

@@ -272,7 +272,7 @@ def test_cursors_that_hold_too_much_are_lost(monkeypatch: pytest.MonkeyPatch) ->
         pages.append(driver.ask(Maps.scan.encode(M, limit_bytes=70)))
         driver.run(session, Maps.put.encode(M, b"key-1", bytes(5000)))
     # Each cursor holds a leaf, and the last two a value of 5,000 bytes.
-    monkeypatch.setattr("coordlib.machine.maps.CURSORS_BYTES_MAX", 12_000)
+    monkeypatch.setattr("coordlib.machine.cursor.CURSORS_BYTES_MAX", 12_000)
     driver.machine.free_slice()
     assert driver.machine.counters["cursors"] == 1
     for revision, _, flat in pages[:2]:

@@ -180,7 +180,7 @@ class Scene:
 def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """At the end, all have reached the last revision."""
     monkeypatch.setattr("coordlib.machine.maps.PAGE_BYTES_MAX", 200)
-    monkeypatch.setattr("coordlib.machine.maps._TOPICS_MAX", 1 + seed % 3)
+    monkeypatch.setattr("coordlib.machine.map_changes._TOPICS_MAX", 1 + seed % 3)
     scene = Scene(seed)
     for _ in range(1200):
         scene.step()
